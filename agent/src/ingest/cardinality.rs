@@ -76,9 +76,10 @@ impl CardinalityTracker {
     }
 
     /// Sets the per-client series limit.
-    pub(crate) fn limit(&self, series: Option<u32>) {
+    pub(crate) fn limit(&self, limit: Option<u32>) {
         let mut state = self.0.lock();
-        if std::mem::replace(&mut state.limit, series) != series {
+        if state.limit != limit {
+            state.limit = limit;
             state.clients.forget_refusals();
         }
     }
@@ -93,36 +94,53 @@ impl CardinalityTracker {
         Counter { state: self.0.lock(), from }
     }
 
-    /// Counts the series in `checked`, and rejects lines whose new series would exceed the limit.
-    pub(crate) fn admit_lines(&self, from: &Sender, checked: &mut Checked) {
+    /// Counts the series in `lines`, and rejects lines whose new series would exceed the limit.
+    pub(crate) fn admit_lines(&self, from: &Sender, lines: &mut Checked) {
         let mut counter = self.of(from);
-        let known = &mut counter.state.known;
-        // Each step has its own short loop, so that the cache misses of many names overlap.
-        let series = Vec::from_iter(checked.names().map(|name| known.fingerprint(name)));
-        if series.into_iter().all(|series| known.find(series) == Known::Today) {
+
+        // Fast path: all series have been counted today. Each step has its own short loop, so that the cache misses of
+        // many names overlap.
+        let known_series = &mut counter.state.known;
+        let fingerprints: Vec<_> = lines.names().map(|name| known_series.fingerprint(name)).collect();
+        if fingerprints.into_iter().all(|fingerprint| known_series.find(fingerprint) == Known::Today) {
             return;
         }
-        let refused = checked.names().enumerate().filter(|(_, name)| !counter.admits(name, name));
-        checked.revise(Vec::from_iter(
-            refused.map(|(line, _)| (line, Revision::Refused(Reason::TooManySeries))),
-        ));
+
+        let mut rejections = Vec::new();
+        for (index, name) in lines.names().enumerate() {
+            if !counter.admits(name, name) {
+                rejections.push((index, Revision::Refused(Reason::TooManySeries)));
+            }
+        }
+        lines.revise(rejections);
     }
 
     /// Rolls over to the next period and the next day when they are due. Call this about once per second.
-    pub(crate) fn tick(&self, now: Reading) {
-        let State { known, clients, prefixes, period_began, learns_until, new_site_until, .. } =
-            &mut *self.0.lock();
-        learns_until.take_if(|until| *until <= now.steady());
-        new_site_until.take_if(|until| *until <= now.steady());
-        if known.len() < FLEET_SPIKE_SERIES {
-            *new_site_until = Some(now.steady() + LEARNING);
+    pub(crate) fn tick(&self, reading: Reading) {
+        let now = reading.steady();
+        let mut state = self.0.lock();
+
+        if state.learns_until.is_some_and(|deadline| deadline <= now) {
+            state.learns_until = None;
         }
-        if now.steady().since(*period_began) >= PERIOD {
-            *period_began = now.steady();
-            [&mut *clients, prefixes].into_iter().for_each(Tallies::next_period);
+
+        if state.known.len() < FLEET_SPIKE_SERIES {
+            state.new_site_until = Some(now + LEARNING);
+        } else if state.new_site_until.is_some_and(|deadline| deadline <= now) {
+            state.new_site_until = None;
         }
-        if known.begin_day(now.wall.seconds().div_euclid(DAY_SECONDS)) {
-            [clients, prefixes].into_iter().for_each(Tallies::next_day);
+
+        if now.since(state.period_began) >= PERIOD {
+            state.period_began = now;
+            state.clients.next_period();
+            state.prefixes.next_period();
+        }
+
+        let today = reading.wall.seconds().div_euclid(DAY_SECONDS);
+        let is_new_day = state.known.begin_day(today);
+        if is_new_day {
+            state.clients.next_day();
+            state.prefixes.next_day();
         }
     }
 
@@ -142,37 +160,52 @@ impl Counter<'_> {
     /// Whether the series with this `key` was already counted today, so the caller can skip [`Self::admits`].
     #[inline]
     pub(crate) fn has_counted(&mut self, key: &[u8]) -> bool {
-        let known = &mut self.state.known;
-        known.find(known.fingerprint(key)) == Known::Today
+        let fingerprint = self.state.known.fingerprint(key);
+        self.state.known.find(fingerprint) == Known::Today
     }
 
     /// Counts a metric and returns whether it is accepted. `key` uniquely identifies its series.
     #[inline]
     pub(crate) fn admits(&mut self, key: &[u8], name: &[u8]) -> bool {
-        self.has_counted(key) || self.admits_first(key, name)
-    }
-
-    #[cold]
-    fn admits_first(&mut self, key: &[u8], name: &[u8]) -> bool {
-        let State { known, clients, prefixes, limit, learns_until, .. } = &mut *self.state;
-        let series = known.fingerprint(key);
-        let is_known = known.find(series) != Known::Never;
-        let is_new = !is_known && learns_until.is_none();
-        let client = clients.of(self.from.peer.as_bytes());
-        // Collected metrics are exempt, because a broker carries series from many clients.
-        if is_new && self.from.input != Input::Collect && limit.is_some_and(|limit| client.series() >= limit)
-        {
-            client.count_refused(name, series.0);
-            return false;
-        }
-        // A series that cannot be remembered would be counted again with each metric.
-        if !is_known && known.is_full() {
+        if self.has_counted(key) {
             return true;
         }
-        known.note(series);
-        client.count(is_new.then_some((name, series.0)));
-        let prefix = &name[..memchr::memchr2(b'.', b';', name).unwrap_or(name.len())];
-        prefixes.of(prefix).count(is_new.then_some((name, series.0)));
+        self.admits_first(key, name)
+    }
+
+    /// The slow path of [`Self::admits`], for a series that has not been counted today.
+    #[cold]
+    fn admits_first(&mut self, key: &[u8], name: &[u8]) -> bool {
+        let state = &mut *self.state;
+        let fingerprint = state.known.fingerprint(key);
+        let is_known = state.known.find(fingerprint) != Known::Never;
+        let is_new = !is_known && state.learns_until.is_none();
+        // The keyed hash also serves as the random number for sampling example names.
+        let random = fingerprint.0;
+
+        let client = state.clients.of(self.from.peer.as_bytes());
+        let is_at_limit = state.limit.is_some_and(|limit| client.series() >= limit);
+        // Collected metrics are exempt, because a broker carries series from many clients.
+        let is_exempt = self.from.input == Input::Collect;
+        if is_new && is_at_limit && !is_exempt {
+            client.count_refused(name, random);
+            return false;
+        }
+
+        // A series that cannot be remembered would be counted again with each metric.
+        if !is_known && state.known.is_full() {
+            return true;
+        }
+        state.known.note(fingerprint);
+
+        let prefix_end = memchr::memchr2(b'.', b';', name).unwrap_or(name.len());
+        let prefix = state.prefixes.of(&name[..prefix_end]);
+        for tally in [client, prefix] {
+            tally.count();
+            if is_new {
+                tally.count_as_new(name, random);
+            }
+        }
         true
     }
 }

@@ -23,6 +23,8 @@ const RELEASED_NAMES_MAX: usize = 1_800_000;
 const AGE_MAX: u8 = 35;
 /// If more than this many series remain after expiry, series that were not seen yesterday are evicted too.
 const CROWDED: usize = NAMES_MAX / 4 * 3;
+/// The maximum age in a crowded set. It allows two days, because a restart ages today's series by one day.
+const MAX_CROWDED_AGE_DAYS: u8 = 2;
 
 /// When a series was last seen.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -33,6 +35,7 @@ pub(super) enum Known {
     Never,
 }
 
+/// The fingerprints of recently ingested series, with their ages.
 #[derive(Debug)]
 pub(super) struct KnownSeries {
     names: NameList,
@@ -58,27 +61,34 @@ impl Default for KnownSeries {
 impl KnownSeries {
     /// Parses a file. Returns `None` if it is corrupt.
     pub(super) fn read(mut file: impl BufRead) -> Option<Self> {
-        let mut records = read_part(&mut file)?;
-        let &[MAGIC, one, other, day, ..] = records.as_chunks().0 else { return None };
-        records.drain(..HEAD_BYTES);
-        let (mut names, mut ages) = (Vec::new(), Vec::new());
+        let mut content = read_part(&mut file)?;
+        let (header_fields, _) = content.as_chunks::<8>();
+        let &[MAGIC, first_key, second_key, day, ..] = header_fields else { return None };
+        content.drain(..HEAD_BYTES);
+
+        let mut names = Vec::new();
+        let mut ages = Vec::new();
         loop {
-            for &[name @ .., age] in
-                records.as_chunks::<RECORD_BYTES>().0.iter().take(NAMES_MAX - names.len())
-            {
-                names.push(Fingerprint(u64::from_le_bytes(name)));
+            let (records, _) = content.as_chunks::<RECORD_BYTES>();
+            let remaining_capacity = NAMES_MAX - names.len();
+            for &[fingerprint @ .., age] in records.iter().take(remaining_capacity) {
+                names.push(Fingerprint(u64::from_le_bytes(fingerprint)));
+                // The tallies are not saved, so today's series must be counted again.
                 ages.push(age.max(1));
             }
-            if file.fill_buf().ok()?.is_empty() {
+
+            let is_at_end = file.fill_buf().ok()?.is_empty();
+            if is_at_end {
                 break;
             }
-            records = read_part(&mut file)?;
+            content = read_part(&mut file)?;
         }
+
         Some(Self {
             saved: Some(names.len()),
             names: names.into(),
             ages,
-            key: [one, other].map(u64::from_le_bytes),
+            key: [first_key, second_key].map(u64::from_le_bytes),
             day: i64::from_le_bytes(day),
             has_stale_ages: false,
         })
@@ -88,22 +98,30 @@ impl KnownSeries {
     /// stable across releases and platforms, which the fast hash crates do not guarantee.
     #[inline]
     pub(super) fn fingerprint(&self, name: &[u8]) -> Fingerprint {
-        let [first, key] = self.key;
-        let mix = |hash: u64, part: &[u8; 16]| {
-            let [low, high] = halves(u128::from_le_bytes(*part));
+        let [seed, key] = self.key;
+        let mix = |hash: u64, block: &[u8; 16]| {
+            let [low, high] = halves(u128::from_le_bytes(*block));
             folded_product(hash ^ low, key ^ high)
         };
-        let last = name
-            .last_chunk()
-            .copied()
-            .unwrap_or_else(|| std::array::from_fn(|at| *name.get(at).unwrap_or(&0)));
-        let hash = mix(name.as_chunks().0.iter().fold(first, mix), &last);
+
+        // The last block overlaps the whole blocks. A shorter name is padded with zeros.
+        let (whole_blocks, _) = name.as_chunks();
+        let last_block = match name.last_chunk() {
+            Some(block) => *block,
+            None => std::array::from_fn(|index| *name.get(index).unwrap_or(&0)),
+        };
+
+        let mut hash = seed;
+        for block in whole_blocks {
+            hash = mix(hash, block);
+        }
+        hash = mix(hash, &last_block);
         Fingerprint(folded_product(hash, key ^ name.len() as u64))
     }
 
     #[inline]
     pub(super) fn find(&mut self, series: Fingerprint) -> Known {
-        match self.names.find(series).map(|place| self.ages[place]) {
+        match self.names.find(series).map(|position| self.ages[position]) {
             Some(0) => Known::Today,
             Some(_) => Known::Earlier,
             None => Known::Never,
@@ -112,9 +130,13 @@ impl KnownSeries {
 
     /// Records that a series was seen today.
     pub(super) fn note(&mut self, series: Fingerprint) {
-        match self.names.find(series) {
-            Some(place) => self.has_stale_ages |= std::mem::take(&mut self.ages[place]) > 1,
-            None => self.ages.extend(self.names.push(series).then_some(0)),
+        if let Some(position) = self.names.find(series) {
+            if self.ages[position] > 1 {
+                self.has_stale_ages = true;
+            }
+            self.ages[position] = 0;
+        } else if self.names.push(series) {
+            self.ages.push(0);
         }
     }
 
@@ -133,16 +155,23 @@ impl KnownSeries {
 
     /// Expires old series if `day` has changed, and returns whether it has. A clock jump counts as one day.
     pub(super) fn begin_day(&mut self, day: i64) -> bool {
-        if std::mem::replace(&mut self.day, day) == day {
+        if self.day == day {
             return false;
         }
-        self.ages.iter_mut().for_each(|age| *age = age.saturating_add(1));
-        let is_crowded = self.ages.iter().filter(|&&age| age <= AGE_MAX).count() > CROWDED;
-        // Allow two days, because a restart ages today's series by one day.
-        let is_kept = |age: &u8| *age <= if is_crowded { 2 } else { AGE_MAX };
+
+        self.day = day;
+        for age in &mut self.ages {
+            *age = age.saturating_add(1);
+        }
+
+        let unexpired_count = self.ages.iter().filter(|&&age| age <= AGE_MAX).count();
+        let max_age = if unexpired_count > CROWDED { MAX_CROWDED_AGE_DAYS } else { AGE_MAX };
+
+        // The names and the ages are parallel lists, so both must lose the same positions.
         let mut ages = self.ages.iter();
-        self.names.retain(|| ages.next().is_some_and(is_kept));
-        self.ages.retain(is_kept);
+        self.names.retain(|| ages.next().is_some_and(|&age| age <= max_age));
+        self.ages.retain(|&age| age <= max_age);
+
         self.saved = None;
         true
     }
@@ -152,24 +181,37 @@ impl KnownSeries {
         if self.saved.is_some() {
             return None;
         }
-        (self.saved, self.has_stale_ages) = (Some(0), false);
-        part(
-            [MAGIC, self.key[0].to_le_bytes(), self.key[1].to_le_bytes(), self.day.to_le_bytes()]
-                .as_flattened(),
-        )
+
+        self.saved = Some(0);
+        self.has_stale_ages = false;
+
+        let header = [MAGIC, self.key[0].to_le_bytes(), self.key[1].to_le_bytes(), self.day.to_le_bytes()];
+        part(header.as_flattened())
     }
 
     /// Returns the next part to append, and marks its series as saved.
     pub(super) fn take_unsaved(&mut self) -> Option<Vec<u8>> {
-        let first = self.saved.filter(|&saved| saved < self.len())?;
-        let end = *self.saved.insert(self.ages.len().min(first + PART_SERIES_MAX));
-        let series = self.names.names()[first..end].iter().zip(&self.ages[first..end]);
-        part(&Vec::from_iter(series.flat_map(|(name, &age)| name.0.to_le_bytes().into_iter().chain([age]))))
+        let start = self.saved?;
+        if start >= self.len() {
+            return None;
+        }
+
+        let end = self.len().min(start + PART_SERIES_MAX);
+        self.saved = Some(end);
+
+        let mut records = Vec::with_capacity((end - start) * RECORD_BYTES);
+        for (fingerprint, &age) in self.names.names()[start..end].iter().zip(&self.ages[start..end]) {
+            records.extend_from_slice(&fingerprint.0.to_le_bytes());
+            records.push(age);
+        }
+        part(&records)
     }
 
     /// Makes the next save rewrite the file if any saved age is more than a day too high.
     pub(super) fn renew_ages(&mut self) {
-        self.saved.take_if(|_| self.has_stale_ages);
+        if self.has_stale_ages {
+            self.saved = None;
+        }
     }
 
     /// Records a failed save, so that the next save rewrites the file.
@@ -178,18 +220,30 @@ impl KnownSeries {
     }
 }
 
+/// Prefixes `content` with its length and checksum.
 fn part(content: &[u8]) -> Option<Vec<u8>> {
-    let head = [u32::try_from(content.len()).ok()?, crc32c(content)].map(u32::to_le_bytes);
-    Some([head.as_flattened(), content].concat())
+    let length = u32::try_from(content.len()).ok()?;
+    let header = [length.to_le_bytes(), crc32c(content).to_le_bytes()];
+    Some([header.as_flattened(), content].concat())
 }
 
 /// Returns the content of the next part, or `None` if the part is corrupt.
 fn read_part(file: &mut impl BufRead) -> Option<Vec<u8>> {
-    let (mut head, mut content) = ([[0; 4]; 2], Vec::new());
-    file.read_exact(head.as_flattened_mut()).ok()?;
-    let [length, crc] = head.map(u32::from_le_bytes);
+    let mut header = [[0; 4]; 2];
+    file.read_exact(header.as_flattened_mut()).ok()?;
+    let [length, checksum] = header.map(u32::from_le_bytes);
+
+    // A run of zeros would look like an empty part with a valid checksum.
+    if length == 0 {
+        return None;
+    }
+
+    let mut content = Vec::new();
     file.take(length.into()).read_to_end(&mut content).ok()?;
-    (length > 0 && content.len() == length as usize && crc32c(&content) == crc).then_some(content)
+    if content.len() != length as usize || crc32c(&content) != checksum {
+        return None;
+    }
+    Some(content)
 }
 
 #[inline]
@@ -208,21 +262,21 @@ fn folded_product(one: u64, other: u64) -> u64 {
 mod tests {
     use super::*;
 
-    fn note(known: &mut KnownSeries, name: &str) {
-        known.note(known.fingerprint(name.as_bytes()));
+    fn note(series: &mut KnownSeries, name: &str) {
+        series.note(series.fingerprint(name.as_bytes()));
     }
 
-    fn find(known: &mut KnownSeries, name: &str) -> Known {
-        known.find(known.fingerprint(name.as_bytes()))
+    fn find(series: &mut KnownSeries, name: &str) -> Known {
+        series.find(series.fingerprint(name.as_bytes()))
     }
 
     #[test]
     fn the_fingerprints_of_a_file_stay_the_same() {
-        let known =
+        let series =
             KnownSeries { key: [0x243f_6a88_85a3_08d3, 0x1319_8a2e_0370_7344], ..KnownSeries::default() };
-        let found =
-            ["a.b", "collectd.web001.cpu-0.percent-idle"].map(|name| known.fingerprint(name.as_bytes()).0);
-        assert_eq!(found, [0x4dc9_8cb4_89fd_5f3b, 0x1144_5417_0af4_9898]);
+        let fingerprints =
+            ["a.b", "collectd.web001.cpu-0.percent-idle"].map(|name| series.fingerprint(name.as_bytes()).0);
+        assert_eq!(fingerprints, [0x4dc9_8cb4_89fd_5f3b, 0x1144_5417_0af4_9898]);
     }
 
     /// Released agents read and write this layout.
@@ -242,83 +296,92 @@ mod tests {
         ];
         let file = [header.concat(), records.concat()].concat();
 
-        let mut known = KnownSeries::read(&file[..]).unwrap();
-        assert_eq!(known.key, [0x0102_0304_0506_0708, 0x1112_1314_1516_1718]);
-        assert_eq!(known.day, 20_000);
-        assert_eq!(known.names.names(), [0x2122_2324_2526_2728, 0x3132_3334_3536_3738].map(Fingerprint));
-        assert_eq!(known.ages, [1, 35]);
+        let mut series = KnownSeries::read(&file[..]).unwrap();
+        assert_eq!(series.key, [0x0102_0304_0506_0708, 0x1112_1314_1516_1718]);
+        assert_eq!(series.day, 20_000);
+        assert_eq!(series.names.names(), [0x2122_2324_2526_2728, 0x3132_3334_3536_3738].map(Fingerprint));
+        assert_eq!(series.ages, [1, 35]);
 
         // Force a rewrite, which must produce the same bytes.
-        known.lose_file();
-        assert_eq!(known.begin_file(), Some(header.concat()));
-        assert_eq!(known.take_unsaved(), Some(records.concat()));
+        series.lose_file();
+        assert_eq!(series.begin_file(), Some(header.concat()));
+        assert_eq!(series.take_unsaved(), Some(records.concat()));
     }
 
     #[test]
     fn similar_names_are_different_series() {
-        let mut known = KnownSeries::default();
+        let mut series = KnownSeries::default();
         for number in 0..200_000 {
-            note(&mut known, &format!("{}.{}.{}", "x".repeat(number % 50), number / 5000, number / 50 % 100));
+            note(
+                &mut series,
+                &format!("{}.{}.{}", "x".repeat(number % 50), number / 5000, number / 50 % 100),
+            );
         }
-        assert_eq!(known.len(), 200_000);
+        assert_eq!(series.len(), 200_000);
     }
 
     #[test]
     fn a_file_contains_its_appended_series_and_any_corruption_is_detected() {
-        let mut known = KnownSeries::default();
-        note(&mut known, "a");
-        let head = known.begin_file().unwrap();
-        let whole = [head.clone(), known.take_unsaved().unwrap()].concat();
-        assert_eq!(known.take_unsaved(), None);
-        note(&mut known, "b");
-        let end = known.take_unsaved().unwrap();
-        let file = [&whole[..], &end].concat();
-        let mut read = KnownSeries::read(&file[..]).unwrap();
+        let mut series = KnownSeries::default();
+        note(&mut series, "a");
+        let header = series.begin_file().unwrap();
+        let first_save = [header.clone(), series.take_unsaved().unwrap()].concat();
+        assert_eq!(series.take_unsaved(), None);
+
+        note(&mut series, "b");
+        let appended_part = series.take_unsaved().unwrap();
+        let file = [&first_save[..], &appended_part].concat();
+
+        let mut loaded_series = KnownSeries::read(&file[..]).unwrap();
         assert_eq!(
-            ["a", "b", "c"].map(|name| find(&mut read, name)),
+            ["a", "b", "c"].map(|name| find(&mut loaded_series, name)),
             [Known::Earlier, Known::Earlier, Known::Never]
         );
-        assert_eq!(read.take_unsaved(), None);
-        for place in 0..file.len() {
+        assert_eq!(loaded_series.take_unsaved(), None);
+
+        for offset in 0..file.len() {
             let mut flipped = file.clone();
-            flipped[place] ^= 1;
-            let zeroed = [&file[..place], &[0; 64]].concat();
-            assert!(
-                KnownSeries::read(&flipped[..]).is_none() && KnownSeries::read(&zeroed[..]).is_none(),
-                "{place}"
-            );
+            flipped[offset] ^= 1;
+            let zeroed = [&file[..offset], &[0; 64]].concat();
+            assert!(KnownSeries::read(&flipped[..]).is_none(), "{offset}");
+            assert!(KnownSeries::read(&zeroed[..]).is_none(), "{offset}");
             assert_eq!(
-                KnownSeries::read(&file[..place]).is_some(),
-                place == head.len() || place == whole.len()
+                KnownSeries::read(&file[..offset]).is_some(),
+                offset == header.len() || offset == first_save.len()
             );
         }
     }
 
     #[test]
     fn a_host_that_is_off_each_night_keeps_its_series() {
-        let (mut known, mut file) = (KnownSeries::default(), Vec::new());
+        let mut series = KnownSeries::default();
+        let mut file = Vec::new();
+
         for day in 1..=50 {
-            known.begin_day(day);
-            assert_eq!(find(&mut known, "a"), if day == 1 { Known::Never } else { Known::Earlier });
+            series.begin_day(day);
+            assert_eq!(find(&mut series, "a"), if day == 1 { Known::Never } else { Known::Earlier });
             for _save in 0..2 {
-                known.renew_ages();
-                file = known.begin_file().unwrap_or(file);
-                file.extend(known.take_unsaved().unwrap_or_default());
-                note(&mut known, "a");
+                series.renew_ages();
+                file = series.begin_file().unwrap_or(file);
+                file.extend(series.take_unsaved().unwrap_or_default());
+                note(&mut series, "a");
             }
-            known = KnownSeries::read(&file[..]).unwrap();
+            series = KnownSeries::read(&file[..]).unwrap();
         }
     }
 
     #[test]
     fn a_series_is_forgotten_after_35_days_without_a_metric() {
-        let mut known = KnownSeries::default();
-        note(&mut known, "gone");
+        let mut series = KnownSeries::default();
+        note(&mut series, "gone");
+
         for day in 1..=36 {
-            assert_ne!(find(&mut known, "gone"), Known::Never);
-            note(&mut known, "daily");
-            assert!(known.begin_day(day) && !known.begin_day(day));
+            assert_ne!(find(&mut series, "gone"), Known::Never);
+            note(&mut series, "daily");
+            assert!(series.begin_day(day));
+            assert!(!series.begin_day(day));
         }
-        assert_eq!(["gone", "daily"].map(|name| find(&mut known, name)), [Known::Never, Known::Earlier]);
+
+        assert_eq!(["gone", "daily"].map(|name| find(&mut series, name)), [Known::Never, Known::Earlier]);
     }
 }

@@ -28,15 +28,36 @@ const NAME_BYTES_MAX: usize = 100;
 #[derive(Debug, Default)]
 pub(super) struct Tallies(HashMap<Vec<u8>, Tally, foldhash::fast::RandomState>);
 
-/// The counts for one client or prefix. Each pair holds the current day or period, then the previous one.
+/// The counts for one client or prefix.
 #[derive(Debug, Default)]
 pub(super) struct Tally {
-    series: [u32; 2],
-    new_series: [u32; 2],
-    refused_metrics: [u32; 2],
-    /// A uniform random sample of the `offered` names.
+    /// Per day.
+    series: RollingCount,
+    /// Per period.
+    new_series: RollingCount,
+    /// Per period.
+    refused_metrics: RollingCount,
+    /// A uniform random sample of the offered names.
     examples: Vec<Box<[u8]>>,
     offered: u64,
+}
+
+/// A count for the current and the previous interval.
+#[derive(Debug, Default)]
+struct RollingCount {
+    current: u32,
+    previous: u32,
+}
+
+impl RollingCount {
+    fn start_next_interval(&mut self) {
+        self.previous = self.current;
+        self.current = 0;
+    }
+
+    fn total(&self) -> u32 {
+        self.current.saturating_add(self.previous)
+    }
 }
 
 /// A client or a prefix in `/status.json`.
@@ -75,53 +96,70 @@ pub(crate) struct FleetSpike {
 }
 
 impl Tallies {
+    /// Returns the tally for `name`, and creates it if necessary.
     pub(super) fn of(&mut self, name: &[u8]) -> &mut Tally {
-        let name = &name[..name.len().min(NAME_BYTES_MAX)];
+        let name = truncate_name(name);
         if self.0.len() >= TALLIES_MAX && !self.0.contains_key(name) {
-            let mut sizes = Vec::from_iter(self.0.values().map(Tally::series));
-            let (_, &mut median, _) = sizes.select_nth_unstable(TALLIES_MAX / 2);
-            self.0.retain(|_, tally| tally.series() > median);
+            self.evict_smaller_half();
         }
         self.0.entry_ref(name).or_default()
     }
 
+    fn evict_smaller_half(&mut self) {
+        let mut series_counts: Vec<_> = self.0.values().map(Tally::series).collect();
+        let (_, &mut median, _) = series_counts.select_nth_unstable(TALLIES_MAX / 2);
+        self.0.retain(|_, tally| tally.series() > median);
+    }
+
     pub(super) fn next_period(&mut self) {
         for tally in self.0.values_mut() {
-            tally.new_series = [0, tally.new_series[0]];
-            tally.refused_metrics = [0, tally.refused_metrics[0]];
+            tally.new_series.start_next_interval();
+            tally.refused_metrics.start_next_interval();
+
             // Keep the previous period's examples. Resetting the count lets new examples replace them quickly.
             tally.offered = 0;
-            if tally.growth() == (0, 0) {
+            let is_growing = tally.new_series.total() > 0 || tally.refused_metrics.total() > 0;
+            if !is_growing {
                 tally.examples = Vec::new();
             }
         }
     }
 
     pub(super) fn forget_refusals(&mut self) {
-        self.0.values_mut().for_each(|tally| tally.refused_metrics = [0; 2]);
+        for tally in self.0.values_mut() {
+            tally.refused_metrics = RollingCount::default();
+        }
     }
 
     pub(super) fn next_day(&mut self) {
-        self.0.values_mut().for_each(|tally| tally.series = [0, tally.series[0]]);
+        for tally in self.0.values_mut() {
+            tally.series.start_next_interval();
+        }
         self.0.retain(|_, tally| tally.series() > 0);
     }
 
     /// Returns the top tallies, sorted by growth that is not `expected`, then by series count.
     pub(super) fn shown(&self, expected: &ClientSet) -> Vec<TallyShown> {
-        let mut all = Vec::from_iter(self.0.iter().map(|(name, tally)| (is_in(expected, name), name, tally)));
-        all.sort_unstable_by_key(|&(is_expected, name, tally)| {
-            let (refused, new) = tally.growth();
-            (Reverse((refused, if is_expected { 0 } else { new }, tally.series())), name)
+        let mut ranking: Vec<_> =
+            self.0.iter().map(|(name, tally)| (name, tally, is_in(expected, name))).collect();
+        ranking.sort_unstable_by_key(|&(name, tally, is_expected)| {
+            let unexpected_series = if is_expected { 0 } else { tally.new_series.total() };
+            let rank = (tally.refused_metrics.total(), unexpected_series, tally.series());
+            (Reverse(rank), name)
         });
-        let shown = |(is_expected, name, tally): (bool, &Vec<u8>, &Tally)| TallyShown {
-            name: String::from_utf8_lossy(name).into_owned(),
-            series: tally.series(),
-            new_series: tally.growth().1,
-            refused_metrics: tally.growth().0,
-            growing: common_beginning(&tally.examples),
-            is_expected,
-        };
-        all.into_iter().take(SHOWN_MAX).map(shown).collect()
+
+        ranking
+            .into_iter()
+            .take(SHOWN_MAX)
+            .map(|(name, tally, is_expected)| TallyShown {
+                name: String::from_utf8_lossy(name).into_owned(),
+                series: tally.series(),
+                new_series: tally.new_series.total(),
+                refused_metrics: tally.refused_metrics.total(),
+                growing: common_beginning(&tally.examples),
+                is_expected,
+            })
+            .collect()
     }
 
     /// Adds up the new series of the clients that are neither `expected` nor a spike on their own. At a new site all
@@ -129,27 +167,39 @@ impl Tallies {
     pub(super) fn fleet_spike(
         &self,
         expected: &ClientSet,
-        known: usize,
+        known_series: usize,
         is_new_site: bool,
     ) -> Option<FleetSpike> {
-        let counts = |client: &Tally| {
-            let (_, new) = client.growth();
-            let is_arrival = is_new_site && (client.series()..=HOST_SERIES).contains(&new);
-            (1..SPIKE_SERIES).contains(&new) && !is_arrival
-        };
-        let mut clients =
-            Vec::from_iter(self.0.iter().filter(|(name, it)| counts(it) && !is_in(expected, name)));
-        let new_series: u32 = clients.iter().map(|(_, it)| it.growth().1).sum();
-        if (new_series as usize) < FLEET_SPIKE_SERIES.max(known * FLEET_SPIKE_PERCENT / 100) {
+        let mut clients = Vec::new();
+        for (name, tally) in &self.0 {
+            let new_series = tally.new_series.total();
+            let is_small_increase = (1..SPIKE_SERIES).contains(&new_series);
+            let is_new_host = new_series >= tally.series() && new_series <= HOST_SERIES;
+            let is_joining_new_site = is_new_site && is_new_host;
+            if is_small_increase && !is_joining_new_site && !is_in(expected, name) {
+                clients.push((name, tally));
+            }
+        }
+
+        let new_series: u32 = clients.iter().map(|(_, tally)| tally.new_series.total()).sum();
+        let threshold = FLEET_SPIKE_SERIES.max(known_series * FLEET_SPIKE_PERCENT / 100);
+        if (new_series as usize) < threshold {
             return None;
         }
-        clients.sort_unstable_by_key(|&(name, it)| (Reverse(it.growth().1), name));
-        let examples = clients.iter().filter_map(|(_, it)| it.examples.first().cloned());
+
+        clients.sort_unstable_by_key(|&(name, tally)| (Reverse(tally.new_series.total()), name));
+        let (top_client, _) = clients.first()?;
+        let examples: Vec<_> = clients
+            .iter()
+            .filter_map(|(_, tally)| tally.examples.first().cloned())
+            .take(EXAMPLES_MAX)
+            .collect();
+
         Some(FleetSpike {
             clients: clients.len() as u64,
-            top_client: String::from_utf8_lossy(clients.first()?.0).into_owned(),
+            top_client: String::from_utf8_lossy(top_client).into_owned(),
             new_series,
-            growing: common_beginning(&Vec::from_iter(examples.take(EXAMPLES_MAX))),
+            growing: common_beginning(&examples),
         })
     }
 }
@@ -159,52 +209,64 @@ fn is_in(clients: &ClientSet, name: &[u8]) -> bool {
 }
 
 impl Tally {
+    /// Today's or yesterday's series count, whichever is larger.
     pub(super) fn series(&self) -> u32 {
-        self.series[0].max(self.series[1])
+        self.series.current.max(self.series.previous)
     }
 
-    /// Returns the numbers of rejected metrics and of new series.
-    fn growth(&self) -> (u32, u32) {
-        let sum = |[present, last]: [u32; 2]| present.saturating_add(last);
-        (sum(self.refused_metrics), sum(self.new_series))
+    /// Counts a series for today.
+    pub(super) fn count(&mut self) {
+        self.series.current += 1;
     }
 
-    /// Counts a series for today. For a new series, `new` holds its name and a random number.
-    pub(super) fn count(&mut self, new: Option<(&[u8], u64)>) {
-        self.series[0] += 1;
-        self.new_series[0] += u32::from(new.is_some());
-        if let Some((name, chance)) = new.filter(|_| self.growth().1 >= EXAMPLES_FROM) {
-            self.offer(name, chance);
+    /// Records that a counted series is new. `random` decides whether its `name` becomes an example.
+    pub(super) fn count_as_new(&mut self, name: &[u8], random: u64) {
+        self.new_series.current += 1;
+        if self.new_series.total() >= EXAMPLES_FROM {
+            self.offer(name, random);
         }
     }
 
-    pub(super) fn count_refused(&mut self, name: &[u8], chance: u64) {
-        self.refused_metrics[0] = self.refused_metrics[0].saturating_add(1);
-        self.offer(name, chance);
+    pub(super) fn count_refused(&mut self, name: &[u8], random: u64) {
+        self.refused_metrics.current = self.refused_metrics.current.saturating_add(1);
+        self.offer(name, random);
     }
 
     /// Offers a name as an example, using reservoir sampling.
-    fn offer(&mut self, name: &[u8], chance: u64) {
+    fn offer(&mut self, name: &[u8], random: u64) {
         self.offered += 1;
-        let example = || name[..name.len().min(NAME_BYTES_MAX)].into();
         if self.examples.len() < EXAMPLES_MAX {
-            self.examples.push(example());
-        } else if let Ok(place @ ..EXAMPLES_MAX) =
-            usize::try_from(chance % self.offered.max(EXAMPLES_MAX as u64))
+            self.examples.push(truncate_name(name).into());
+            return;
+        }
+
+        let population = self.offered.max(EXAMPLES_MAX as u64);
+        if let Ok(index) = usize::try_from(random % population)
+            && index < EXAMPLES_MAX
         {
-            self.examples[place] = example();
+            self.examples[index] = truncate_name(name).into();
         }
     }
 }
 
+fn truncate_name(name: &[u8]) -> &[u8] {
+    &name[..name.len().min(NAME_BYTES_MAX)]
+}
+
 /// Returns the longest prefix that two thirds of the `examples` share and that ends in a path or tag separator.
 fn common_beginning(examples: &[Box<[u8]>]) -> Option<String> {
-    let beginnings = examples
-        .iter()
-        .flat_map(|name| memchr::memchr3_iter(b'.', b';', b'=', name).map(|end| &name[..=end]));
-    let sharing = |beginning: &[u8]| examples.iter().filter(|name| name.starts_with(beginning)).count();
-    let longest = beginnings.filter(|it| 3 * sharing(it) >= 2 * examples.len()).max_by_key(|it| it.len())?;
-    Some(String::from_utf8_lossy(longest).into_owned())
+    let mut longest: Option<&[u8]> = None;
+    for name in examples {
+        for separator in memchr::memchr3_iter(b'.', b';', b'=', name) {
+            let prefix = &name[..=separator];
+            let matches = examples.iter().filter(|example| example.starts_with(prefix)).count();
+            let is_common = 3 * matches >= 2 * examples.len();
+            if is_common && longest.is_none_or(|longest| prefix.len() >= longest.len()) {
+                longest = Some(prefix);
+            }
+        }
+    }
+    longest.map(|prefix| String::from_utf8_lossy(prefix).into_owned())
 }
 
 #[cfg(test)]
@@ -215,9 +277,10 @@ mod tests {
     fn many_small_tallies_do_not_evict_a_large_one() {
         let mut tallies = Tallies::default();
         for number in 0..5 * TALLIES_MAX {
-            tallies.of(number.to_string().as_bytes()).count(None);
-            tallies.of(b"large").count(None);
+            tallies.of(number.to_string().as_bytes()).count();
+            tallies.of(b"large").count();
         }
+
         assert!(tallies.0.len() <= TALLIES_MAX);
         assert_eq!(tallies.shown(&ClientSet::default())[0].series as usize, 5 * TALLIES_MAX);
     }

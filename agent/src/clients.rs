@@ -2,7 +2,7 @@
 //! socket.
 //!
 //! Connections are counted per protocol. Otherwise producers blocked by a full spool could lock out the subscriber that
-//! would empty it. When file descriptors are scarce, the inputs share them (see `files`).
+//! would empty it. When file descriptors are scarce, the inputs share them (see [`InputFiles`]).
 
 pub(crate) mod accept_loop;
 pub(crate) mod bind;
@@ -50,7 +50,8 @@ struct Shared {
     refused_logins: AtomicU64,
 }
 
-#[derive(Debug)]
+/// The connections and the rate limit state of one client.
+#[derive(Debug, Default)]
 struct Client {
     /// Open connections, by input.
     connections: [usize; Input::ALL.len()],
@@ -101,46 +102,60 @@ impl Clients {
     /// Admits a new connection from a client. On failure, returns the client's connection limit.
     pub fn enter(&self, peer: impl Into<Peer>, input: Input) -> Result<ConnectionPermit, usize> {
         let peer = peer.into();
-        let (client_id, most) = (peer.client(), self.connections_of(peer, input));
-        let mut present = self.0.present.lock();
-        let known_max = 2 * self.limits().connections;
-        if present.len() >= known_max {
-            let now = Instant::now();
-            present.retain(|_, client| client.counts(now));
-            if present.len() >= known_max {
-                present.retain(|_, client| client.is_connected());
-            }
-        }
-        let client = present.entry(client_id).or_insert(Client {
-            connections: Default::default(),
-            paid_up: None,
-            left_to_wait: Duration::ZERO,
-        });
+        let client_id = peer.client();
+        let max_connections = self.connections_of(peer, input);
+
+        let mut clients = self.0.present.lock();
+        self.evict_if_full(&mut clients);
+        let client = clients.entry(client_id).or_default();
+
         let connections = &mut client.connections[input as usize];
-        if *connections >= most {
-            return Err(most);
+        if *connections >= max_connections {
+            return Err(max_connections);
         }
         *connections += 1;
         self.0.open[input as usize].fetch_add(1, Ordering::Relaxed);
-        let left_to_wait = std::mem::take(&mut client.left_to_wait);
-        drop(present);
-        let paid_up = (!left_to_wait.is_zero()).then(|| Instant::now() + left_to_wait);
+
+        let inherited_delay = std::mem::take(&mut client.left_to_wait);
+        drop(clients);
+
+        let paid_up = if inherited_delay.is_zero() { None } else { Some(Instant::now() + inherited_delay) };
         Ok(ConnectionPermit { clients: self.clone(), client: client_id, input, paid_up, silence: None })
+    }
+
+    /// Removes disconnected clients if the table is at its limit.
+    fn evict_if_full(&self, clients: &mut HashMap<Peer, Client>) {
+        let max_clients = 2 * self.limits().connections;
+        if clients.len() < max_clients {
+            return;
+        }
+
+        let now = Instant::now();
+        clients.retain(|_, client| client.counts(now));
+
+        // As a last resort, also forget clients whose lines still count against their rate limit.
+        if clients.len() >= max_clients {
+            clients.retain(|_, client| client.is_connected());
+        }
     }
 
     /// Returns a client's connection limit for one protocol. The default is a quarter of the total, or the whole total
     /// for loopback.
     fn connections_of(&self, peer: Peer, input: Input) -> usize {
         let model::Limits { connections, connections_per_client, .. } = self.limits();
-        let all = connections.min(self.0.files.read().left_for(input, |_| 0));
+        let available_fds = self.0.files.read().left_for(input, |_| 0);
+        let total_limit = connections.min(available_fds);
+
         let is_loopback = matches!(peer, Peer::Address(address) if with_a_share(address).is_none());
-        let usual = if is_loopback { all } else { (all / 4).max(1) };
-        connections_per_client.unwrap_or(usual)
+        let default_limit = if is_loopback { total_limit } else { (total_limit / 4).max(1) };
+        connections_per_client.unwrap_or(default_limit)
     }
 
     /// Returns the current limit on the total number of connections to `input`.
     pub fn connections_max(&self, input: Input) -> usize {
-        self.0.files.read().left_for(input, |other| self.connections(other)).min(self.limits().connections)
+        let fd_budget = self.0.files.read();
+        let available_fds = fd_budget.left_for(input, |other| self.connections(other));
+        available_fds.min(self.limits().connections)
     }
 
     /// Returns the number of open connections to `input`.
@@ -162,7 +177,7 @@ impl Clients {
 impl Client {
     /// Whether the client must be remembered: it is connected, or its lines still count against its rate.
     fn counts(&self, now: Instant) -> bool {
-        self.is_connected() || self.paid_up.is_some_and(|paid_up| paid_up > now)
+        self.is_connected() || self.paid_up.is_some_and(|finish_time| finish_time > now)
     }
 
     fn is_connected(&self) -> bool {
@@ -190,42 +205,62 @@ impl ConnectionPermit {
     /// Charges `lines` to the client's rate limit. If the limit is exceeded, returns when reading may resume. A
     /// connection below its fair share of the rate is not throttled because of the client's other connections.
     pub fn sent(&mut self, lines: u64, now: Instant) -> Option<Instant> {
-        self.silence.take_if(|_| lines > 0);
+        if lines > 0 {
+            self.spoke();
+        }
+
+        // The cost is the time that the lines would take at the allowed rate.
         let rate = self.clients.limits().lines_per_second?;
         let cost = Duration::from_secs_f64(lines as f64 / f64::from(rate));
-        let mut present = self.clients.0.present.lock();
-        let client = present.get_mut(&self.client)?;
+
+        let mut clients = self.clients.0.present.lock();
+        let client = clients.get_mut(&self.client)?;
+        let client_finish = advance_finish_time(&mut client.paid_up, cost, now);
+
+        // Each connection has an equal share of the rate.
         let connections = u32::try_from(client.connections.iter().sum::<usize>()).unwrap_or(u32::MAX);
-        let pay = |paid_up: &mut Option<Instant>, cost| {
-            *paid_up.insert(paid_up.map_or(now, |it| it.max(now)) + cost)
-        };
-        let of_all = pay(&mut client.paid_up, cost);
-        let due = of_all.min(pay(&mut self.paid_up, cost.saturating_mul(connections))).checked_sub(SAVED)?;
-        (due > now).then_some(due)
+        let connection_finish = advance_finish_time(&mut self.paid_up, cost.saturating_mul(connections), now);
+
+        let resume_at = client_finish.min(connection_finish).checked_sub(SAVED)?;
+        if resume_at > now { Some(resume_at) } else { None }
     }
 
     /// Returns when the client will be back within its rate limit, across all of its connections.
     pub(crate) fn client_due(&self) -> Option<Instant> {
+        // A reload may have removed the limit.
         self.clients.limits().lines_per_second?;
-        self.clients.0.present.lock().get(&self.client)?.paid_up?.checked_sub(SAVED)
+
+        let clients = self.clients.0.present.lock();
+        let finish_time = clients.get(&self.client)?.paid_up?;
+        finish_time.checked_sub(SAVED)
     }
 }
 
 impl Drop for ConnectionPermit {
     fn drop(&mut self) {
         self.clients.0.open[self.input as usize].fetch_sub(1, Ordering::Relaxed);
-        let mut present = self.clients.0.present.lock();
-        if let Some(client) = present.get_mut(&self.client) {
-            client.connections[self.input as usize] -= 1;
-            let left_to_wait = self.paid_up.map(|paid_up| paid_up.saturating_duration_since(Instant::now()));
-            client.left_to_wait += left_to_wait.unwrap_or_default();
-            // Keep the entry while its lines count against the rate limit, so that reconnecting for each burst does not
-            // evade the limit.
-            if !client.counts(Instant::now()) {
-                present.remove(&self.client);
-            }
+
+        let mut clients = self.clients.0.present.lock();
+        let Some(client) = clients.get_mut(&self.client) else { return };
+        client.connections[self.input as usize] -= 1;
+        if let Some(finish_time) = self.paid_up {
+            client.left_to_wait += finish_time.saturating_duration_since(Instant::now());
+        }
+
+        // Keep the entry while its lines count against the rate limit, so that reconnecting for each burst does not
+        // evade the limit.
+        if !client.counts(Instant::now()) {
+            clients.remove(&self.client);
         }
     }
+}
+
+/// Adds `cost` to a virtual finish time, starting from `now` if that time has passed. Returns the new time.
+fn advance_finish_time(finish_time: &mut Option<Instant>, cost: Duration, now: Instant) -> Instant {
+    let start = finish_time.unwrap_or(now).max(now);
+    let finish = start + cost;
+    *finish_time = Some(finish);
+    finish
 }
 
 #[cfg(test)]
@@ -262,18 +297,25 @@ mod tests {
     #[test]
     fn a_client_gets_a_quarter_of_the_connections_and_loopback_all() {
         let limits = model::Limits { connections: 100, ..model::Limits::default() };
-        let usual = Clients::new(limits);
-        assert_eq!(let_in(&usual, &["192.0.2.1"]), 25);
+        let default_clients = Clients::new(limits);
+
+        assert_eq!(let_in(&default_clients, &["192.0.2.1"]), 25);
         assert_eq!(
-            let_in(&usual, &["2001:db8::1", "2001:db8::2:1"]),
+            let_in(&default_clients, &["2001:db8::1", "2001:db8::2:1"]),
             25,
             "both addresses are in one /64 network"
         );
-        assert_eq!(let_in(&usual, &["2001:db8::1", "2001:db8:0:1::1"]), 50);
-        assert_eq!([let_in(&usual, &["127.0.0.1"]), let_in(&usual, &["::1"])], [100, 100]);
-        let _mine: Vec<_> = (0..25).map(|_| usual.enter(Peer::User(1000), Input::Unix).unwrap()).collect();
-        assert_eq!(usual.enter(Peer::User(1000), Input::Unix).unwrap_err(), 25);
-        drop(usual.enter(Peer::User(1001), Input::Unix).unwrap());
+        assert_eq!(let_in(&default_clients, &["2001:db8::1", "2001:db8:0:1::1"]), 50);
+        assert_eq!(
+            [let_in(&default_clients, &["127.0.0.1"]), let_in(&default_clients, &["::1"])],
+            [100, 100]
+        );
+
+        let _permits: Vec<_> =
+            (0..25).map(|_| default_clients.enter(Peer::User(1000), Input::Unix).unwrap()).collect();
+        assert_eq!(default_clients.enter(Peer::User(1000), Input::Unix).unwrap_err(), 25);
+        drop(default_clients.enter(Peer::User(1001), Input::Unix).unwrap());
+
         assert_eq!(let_in(&clients(7, None), &["127.0.0.1"]), 7, "the topology sets this limit");
     }
 
@@ -284,6 +326,7 @@ mod tests {
         let _second = clients.enter(WEB, Input::Stomp).unwrap();
         assert_eq!(clients.enter(WEB, Input::Stomp).unwrap_err(), 2);
         let _other = clients.enter(APP, Input::Stomp).unwrap();
+
         drop(first);
         drop(clients.enter(WEB, Input::Stomp).unwrap());
         assert_eq!(clients.0.present.lock().len(), 2);
@@ -292,7 +335,7 @@ mod tests {
     #[test]
     fn waiting_graphite_producers_do_not_block_stomp_clients() {
         let clients = clients(1, None);
-        let _waits = clients.enter(WEB, Input::Graphite).unwrap();
+        let _blocked_producer = clients.enter(WEB, Input::Graphite).unwrap();
         assert_eq!(clients.enter(WEB, Input::Graphite).unwrap_err(), 1);
         drop(clients.enter(WEB, Input::Stomp).unwrap());
     }
@@ -306,9 +349,12 @@ mod tests {
 
     #[test]
     fn reconnecting_for_each_burst_does_not_avoid_the_rate_limit() {
-        let (clients, now) = (clients(2, Some(100)), Instant::now());
+        let clients = clients(2, Some(100));
+        let now = Instant::now();
+
         assert_eq!(clients.enter(WEB, Input::Stomp).unwrap().sent(100, now), None);
         assert_eq!(clients.enter(WEB, Input::Stomp).unwrap().sent(100, now), Some(now + SECOND));
+
         let late = now + 3 * SECOND;
         clients.0.present.lock().retain(|_, client| client.counts(late));
         assert!(clients.0.present.lock().is_empty());
@@ -316,14 +362,18 @@ mod tests {
 
     #[test]
     fn a_burst_passes_and_a_steady_overload_is_throttled() {
-        let (clients, now) = (clients(2, Some(100)), Instant::now());
-        let mut one = clients.enter(WEB, Input::Stomp).unwrap();
-        assert_eq!(one.sent(100, now), None);
-        assert_eq!(one.sent(50, now), Some(now + SECOND / 2));
-        let mut two = clients.enter(WEB, Input::Stomp).unwrap();
-        assert_eq!(two.sent(25, now), None, "it sends less than its share");
-        assert_eq!(two.sent(100, now), Some(now + SECOND * 3 / 2), "it has half of the rate");
-        assert_eq!(one.sent(0, now + 2 * SECOND), None);
+        let clients = clients(2, Some(100));
+        let now = Instant::now();
+
+        let mut first = clients.enter(WEB, Input::Stomp).unwrap();
+        assert_eq!(first.sent(100, now), None);
+        assert_eq!(first.sent(50, now), Some(now + SECOND / 2));
+
+        let mut second = clients.enter(WEB, Input::Stomp).unwrap();
+        assert_eq!(second.sent(25, now), None, "it sends less than its share");
+        assert_eq!(second.sent(100, now), Some(now + SECOND * 3 / 2), "it has half of the rate");
+        assert_eq!(first.sent(0, now + 2 * SECOND), None);
+
         assert_eq!(
             clients.enter(APP, Input::Stomp).unwrap().sent(100, now),
             None,
@@ -334,17 +384,23 @@ mod tests {
     /// Each connection sends 100 lines whenever it may.
     #[test]
     fn many_connections_do_not_avoid_the_rate_limit() {
-        let (clients, begin) = (clients(41, Some(100)), Instant::now());
+        let clients = clients(41, Some(100));
+        let begin = Instant::now();
         let mut permits: Vec<_> = (0..40).map(|_| clients.enter(WEB, Input::Stomp).unwrap()).collect();
-        let (mut free, mut lines) = (vec![begin; permits.len()], 0);
+
+        let mut resume_times = vec![begin; permits.len()];
+        let mut lines = 0;
         for second in 0..200 {
             let now = begin + SECOND * second;
-            for (permit, free) in permits.iter_mut().zip(&mut free).filter(|(_, free)| **free <= now) {
-                lines += 100;
-                *free = permit.sent(100, now).unwrap_or(now);
+            for (permit, resume_at) in permits.iter_mut().zip(&mut resume_times) {
+                if *resume_at <= now {
+                    lines += 100;
+                    *resume_at = permit.sent(100, now).unwrap_or(now);
+                }
             }
         }
         assert!((20_000..30_000).contains(&lines), "{lines}");
+
         let mut quiet = clients.enter(WEB, Input::Stomp).unwrap();
         assert_eq!(quiet.sent(1, begin + SECOND * 200), None);
     }

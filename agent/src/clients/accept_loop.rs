@@ -40,7 +40,9 @@ impl AcceptLoop {
     pub(super) async fn accept<L: Accept>(&mut self, listeners: &L) -> L::Accepted {
         loop {
             self.pause().await;
-            if let Some(connection) = self.judge(listeners.accept().await) {
+
+            let result = listeners.accept().await;
+            if let Some(connection) = self.judge(result) {
                 return connection;
             }
         }
@@ -48,26 +50,28 @@ impl AcceptLoop {
 
     /// Waits for the retry delay if the last attempt failed. After cancellation, the next call waits for the remainder.
     async fn pause(&mut self) {
-        if let Some(at) = self.again_at {
-            sleep_until(at).await;
+        if let Some(retry_at) = self.again_at {
+            sleep_until(retry_at).await;
             self.again_at = None;
         }
     }
 
     /// Returns the connection, if there is one. Records whether accept failed.
-    fn judge<T>(&mut self, accepted: io::Result<T>) -> Option<T> {
-        match &accepted {
+    fn judge<T>(&mut self, result: io::Result<T>) -> Option<T> {
+        match &result {
             Ok(_) => self.is_over(Instant::now()),
             Err(error) if is_the_clients(error) => {}
             Err(error) => self.goes_on(error, Instant::now()),
         }
-        accepted.ok()
+        result.ok()
     }
 
     fn goes_on(&mut self, error: &io::Error, now: Instant) {
         self.again_at = Some(now + ACCEPT_AGAIN);
-        if let Some(told) = self.outage.failed(now, &error.to_string()) {
-            let (times, lasted) = (told.attempts, Rounded(told.lasted));
+
+        if let Some(outage) = self.outage.failed(now, &error.to_string()) {
+            let times = outage.attempts;
+            let lasted = Rounded(outage.lasted);
             tracing::warn!(
                 input = self.input, %error, times, %lasted,
                 "accept failed, retrying; if file descriptors ran out, raise LimitNOFILE"
@@ -76,8 +80,9 @@ impl AcceptLoop {
     }
 
     fn is_over(&mut self, now: Instant) {
-        if let Some(told) = self.outage.recovered(now) {
-            let (times, lasted) = (told.attempts, Rounded(told.lasted));
+        if let Some(outage) = self.outage.recovered(now) {
+            let times = outage.attempts;
+            let lasted = Rounded(outage.lasted);
             tracing::info!(input = self.input, times, %lasted, "accepting connections again");
         }
     }
@@ -97,13 +102,13 @@ mod tests {
 
     use super::*;
 
-    /// Retries an accept that fails with EMFILE until `end`, and counts the attempts in `tried`.
-    async fn overcome(shortage: &mut AcceptLoop, end: Instant, tried: &mut u32) {
+    /// Retries an accept that fails with EMFILE until `end`, and counts the attempts in `attempts`.
+    async fn overcome(accept_loop: &mut AcceptLoop, end: Instant, attempts: &mut u32) {
         loop {
-            shortage.pause().await;
-            *tried += 1;
-            let accepted = if Instant::now() < end { Err(io::Error::from_raw_os_error(24)) } else { Ok(()) };
-            if shortage.judge(accepted).is_some() {
+            accept_loop.pause().await;
+            *attempts += 1;
+            let result = if Instant::now() < end { Err(io::Error::from_raw_os_error(24)) } else { Ok(()) };
+            if accept_loop.judge(result).is_some() {
                 return;
             }
         }
@@ -111,14 +116,20 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_shortage_is_retried_with_pauses_and_logged_once_a_minute() {
-        let (begin, mut tried) = (Instant::now(), 0);
-        let mut shortage = AcceptLoop::new("stomp");
-        overcome(&mut shortage, begin + Duration::from_secs(90), &mut tried).await;
-        assert_eq!((begin.elapsed(), tried), (Duration::from_secs(90), 901));
-        let again = io::Error::from_raw_os_error(24).to_string();
-        assert!(shortage.outage.failed(Instant::now(), &again).is_none(), "the second minute is not over");
+        let begin = Instant::now();
+        let mut attempts = 0;
+        let mut accept_loop = AcceptLoop::new("stomp");
+
+        overcome(&mut accept_loop, begin + Duration::from_secs(90), &mut attempts).await;
+
+        assert_eq!((begin.elapsed(), attempts), (Duration::from_secs(90), 901));
+        let same_error = io::Error::from_raw_os_error(24).to_string();
         assert!(
-            shortage.outage.failed(Instant::now(), "another").is_some(),
+            accept_loop.outage.failed(Instant::now(), &same_error).is_none(),
+            "the second minute is not over"
+        );
+        assert!(
+            accept_loop.outage.failed(Instant::now(), "another").is_some(),
             "a new kind of error is logged at once"
         );
     }
@@ -126,20 +137,24 @@ mod tests {
     /// A listener has other work while it waits, such as reaping closed sessions.
     #[tokio::test(start_paused = true)]
     async fn other_work_continues_during_a_shortage_and_shortens_no_pause() {
-        let (end, mut tried) = (Instant::now() + Duration::from_secs(1), 0);
-        let mut shortage = AcceptLoop::new("stomp");
-        let mut turns = 0;
-        while timeout(Duration::from_millis(7), overcome(&mut shortage, end, &mut tried)).await.is_err() {
-            turns += 1;
+        let end = Instant::now() + Duration::from_secs(1);
+        let mut attempts = 0;
+        let mut accept_loop = AcceptLoop::new("stomp");
+
+        let mut interruptions = 0;
+        while timeout(Duration::from_millis(7), overcome(&mut accept_loop, end, &mut attempts)).await.is_err()
+        {
+            interruptions += 1;
         }
-        assert!(turns > 100, "{turns}");
-        assert_eq!(tried, 11, "one attempt each 100 ms");
+
+        assert!(interruptions > 100, "{interruptions}");
+        assert_eq!(attempts, 11, "one attempt each 100 ms");
     }
 
     #[test]
     fn an_aborted_connection_is_no_shortage() {
-        let mut shortage = AcceptLoop::new("stomp");
-        assert_eq!(shortage.judge::<()>(Err(ErrorKind::ConnectionAborted.into())), None);
-        assert_eq!(shortage.again_at, None);
+        let mut accept_loop = AcceptLoop::new("stomp");
+        assert_eq!(accept_loop.judge::<()>(Err(ErrorKind::ConnectionAborted.into())), None);
+        assert_eq!(accept_loop.again_at, None);
     }
 }

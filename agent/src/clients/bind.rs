@@ -10,18 +10,20 @@ use tokio::net::{TcpListener, UdpSocket};
 const LISTEN_BACKLOG: i32 = 1024;
 /// The requested receive buffer size. The kernel may grant less (`net.core.rmem_max`).
 const UDP_RECEIVE_BUFFER_BYTES: usize = 4 * 1024 * 1024;
+/// Binding a lower port requires a capability.
+const MIN_UNPRIVILEGED_PORT: u16 = 1024;
 
 /// A listener could not be opened.
 #[derive(Debug, thiserror::Error)]
-#[error("cannot listen on {address} for {what}: {}", explain(.cause, *.address))]
+#[error("cannot listen on {address} for {purpose}: {}", explain(.cause, *.address))]
 pub(crate) struct BindError {
-    what: &'static str,
+    purpose: &'static str,
     address: SocketAddr,
     cause: io::Error,
 }
 
-/// Binds a TCP listener. `what` names it in an error. Must be called within a tokio runtime.
-pub(crate) fn tcp(what: &'static str, address: SocketAddr) -> Result<TcpListener, BindError> {
+/// Binds a TCP listener. `purpose` names it in an error. Must be called within a tokio runtime.
+pub(crate) fn tcp(purpose: &'static str, address: SocketAddr) -> Result<TcpListener, BindError> {
     let bind = || {
         let socket = Socket::new(Domain::for_address(address), Type::STREAM, Some(Protocol::TCP))?;
         socket.set_reuse_address(true)?;
@@ -30,11 +32,11 @@ pub(crate) fn tcp(what: &'static str, address: SocketAddr) -> Result<TcpListener
         socket.set_nonblocking(true)?;
         TcpListener::from_std(socket.into())
     };
-    bind().map_err(|cause| BindError { what, address, cause })
+    bind().map_err(|cause| BindError { purpose, address, cause })
 }
 
 /// Like [`tcp`], for a UDP socket.
-pub(crate) fn udp(what: &'static str, address: SocketAddr) -> Result<UdpSocket, BindError> {
+pub(crate) fn udp(purpose: &'static str, address: SocketAddr) -> Result<UdpSocket, BindError> {
     let bind = || {
         let socket = Socket::new(Domain::for_address(address), Type::DGRAM, Some(Protocol::UDP))?;
         socket.set_recv_buffer_size(UDP_RECEIVE_BUFFER_BYTES)?;
@@ -42,12 +44,14 @@ pub(crate) fn udp(what: &'static str, address: SocketAddr) -> Result<UdpSocket, 
         socket.set_nonblocking(true)?;
         UdpSocket::from_std(socket.into())
     };
-    bind().map_err(|cause| BindError { what, address, cause })
+    bind().map_err(|cause| BindError { purpose, address, cause })
 }
 
 /// The cause of a failed bind, and its remedy.
 pub(crate) fn explain(error: &io::Error, address: SocketAddr) -> String {
-    let (ip, port) = (address.ip(), address.port());
+    let ip = address.ip();
+    let port = address.port();
+
     match error.kind() {
         ErrorKind::AddrInUse => format!(
             "the port is already in use; find the process with `ss -tulpn sport = :{port}` and stop it, or choose another port"
@@ -55,7 +59,7 @@ pub(crate) fn explain(error: &io::Error, address: SocketAddr) -> String {
         ErrorKind::AddrNotAvailable => format!(
             "{ip} is not an address of this host; choose one that `ip address` shows, or 0.0.0.0 for all interfaces"
         ),
-        ErrorKind::PermissionDenied if port < 1024 => {
+        ErrorKind::PermissionDenied if port < MIN_UNPRIVILEGED_PORT => {
             "a port below 1024 needs the CAP_NET_BIND_SERVICE capability; choose a higher port".to_owned()
         }
         ErrorKind::PermissionDenied => {
@@ -74,15 +78,19 @@ mod tests {
 
     #[tokio::test]
     async fn each_cause_has_its_own_remedy() {
-        let taken = tcp("stomp", ([127, 0, 0, 1], 0).into()).unwrap();
-        let address = taken.local_addr().unwrap();
-        let said = tcp("post", address).unwrap_err().to_string();
+        let listener = tcp("stomp", ([127, 0, 0, 1], 0).into()).unwrap();
+        let address = listener.local_addr().unwrap();
+
+        let message = tcp("post", address).unwrap_err().to_string();
         assert!(
-            said.starts_with(&format!("cannot listen on {address} for post: the port is already in use")),
-            "{said}"
+            message.starts_with(&format!("cannot listen on {address} for post: the port is already in use")),
+            "{message}"
         );
-        let said = |kind: ErrorKind| explain(&kind.into(), ([192, 0, 2, 1], 80).into());
-        assert!(said(ErrorKind::AddrNotAvailable).starts_with("192.0.2.1 is not an address of this host"));
-        assert!(said(ErrorKind::PermissionDenied).starts_with("a port below 1024 needs"));
+
+        let explanation = |kind: ErrorKind| explain(&kind.into(), ([192, 0, 2, 1], 80).into());
+        assert!(
+            explanation(ErrorKind::AddrNotAvailable).starts_with("192.0.2.1 is not an address of this host")
+        );
+        assert!(explanation(ErrorKind::PermissionDenied).starts_with("a port below 1024 needs"));
     }
 }

@@ -37,8 +37,8 @@ pub(crate) struct Share {
 }
 
 impl Budget {
-    pub(crate) fn new(most: usize) -> Self {
-        Self(Arc::new(Shared { most, in_use: Mutex::default(), returned: Notify::new() }))
+    pub(crate) fn new(capacity: usize) -> Self {
+        Self(Arc::new(Shared { most: capacity, in_use: Mutex::default(), returned: Notify::new() }))
     }
 
     /// Returns an empty share. A `client` may use a quarter of the budget; `None` may use all of it.
@@ -50,11 +50,12 @@ impl Budget {
     pub(crate) async fn wait_for(&self, client: Option<IpAddr>, amount: usize) -> Share {
         let mut share = self.share(client);
         loop {
-            let returned = self.0.returned.notified();
+            // Register first, so that a release right after the attempt is not missed.
+            let released = self.0.returned.notified();
             if share.resize(amount) {
                 return share;
             }
-            returned.await;
+            released.await;
         }
     }
 }
@@ -65,25 +66,35 @@ impl Share {
         if amount == self.amount {
             return true;
         }
-        let Shared { most, in_use, returned } = &*self.budget.0;
-        let mut in_use = in_use.lock();
-        let by_client = self.client.and_then(|client| in_use.by_client.get(&client)).copied();
-        let all = in_use.all - self.amount + amount;
-        let its = by_client.unwrap_or(self.amount) - self.amount + amount;
-        let is_too_much = all > *most || (self.client.is_some() && its > *most / 4);
-        if amount > self.amount && is_too_much {
+
+        let budget = &*self.budget.0;
+        let mut usage = budget.in_use.lock();
+        let old_client_total = match self.client {
+            Some(client) => usage.by_client.get(&client).copied().unwrap_or(self.amount),
+            None => self.amount,
+        };
+        let client_total = old_client_total - self.amount + amount;
+        let total = usage.all - self.amount + amount;
+
+        let client_quota = budget.most / 4;
+        let exceeds_quota = self.client.is_some() && client_total > client_quota;
+        let is_growing = amount > self.amount;
+        if is_growing && (total > budget.most || exceeds_quota) {
             return false;
         }
-        in_use.all = all;
+
+        self.amount = amount;
+        usage.all = total;
         if let Some(client) = self.client {
-            if its > 0 {
-                in_use.by_client.insert(client, its);
+            if client_total > 0 {
+                usage.by_client.insert(client, client_total);
             } else {
-                in_use.by_client.remove(&client);
+                usage.by_client.remove(&client);
             }
         }
-        if std::mem::replace(&mut self.amount, amount) > amount {
-            returned.notify_waiters();
+
+        if !is_growing {
+            budget.returned.notify_waiters();
         }
         true
     }
@@ -113,34 +124,46 @@ mod tests {
     #[test]
     fn shares_never_exceed_the_budget_and_are_returned() {
         let budget = Budget::new(10);
-        let (mut one, mut two) = (budget.share(None), budget.share(None));
-        assert!(one.resize(6));
-        assert!(!two.resize(5), "only four units are left");
-        assert!(two.resize(4));
-        assert!(one.resize(3));
-        assert!(two.resize(7));
-        assert_eq!(two.amount(), 7);
-        drop(two.split(5));
-        assert!(one.resize(8));
-        assert!(!one.resize(9));
-        drop(two);
-        assert!(one.resize(10));
+        let mut first = budget.share(None);
+        let mut second = budget.share(None);
+
+        assert!(first.resize(6));
+        assert!(!second.resize(5), "only four units are left");
+        assert!(second.resize(4));
+
+        assert!(first.resize(3));
+        assert!(second.resize(7));
+        assert_eq!(second.amount(), 7);
+
+        drop(second.split(5));
+        assert!(first.resize(8));
+        assert!(!first.resize(9));
+
+        drop(second);
+        assert!(first.resize(10));
     }
 
     #[test]
     fn all_sessions_of_a_client_share_a_quarter_of_the_budget() {
         let budget = Budget::new(40);
         let client = |number: u8| Some(IpAddr::from([192, 0, 2, number]));
-        let (mut one, mut two) = (budget.share(client(1)), budget.share(client(1)));
-        assert!(one.resize(6) && two.resize(4));
-        assert!(!one.resize(7) && !budget.share(client(1)).resize(1));
+        let mut first = budget.share(client(1));
+        let mut second = budget.share(client(1));
+
+        assert!(first.resize(6));
+        assert!(second.resize(4));
+        assert!(!first.resize(7));
+        assert!(!budget.share(client(1)).resize(1));
+
         let mut other = budget.share(client(2));
         assert!(other.resize(10));
         assert!(budget.share(None).resize(20), "loopback has no limit of its own");
-        drop(one.split(5));
-        assert!(two.resize(9));
-        drop((one, two, other));
-        let in_use = budget.0.in_use.lock();
-        assert_eq!((in_use.all, in_use.by_client.len()), (0, 0));
+
+        drop(first.split(5));
+        assert!(second.resize(9));
+
+        drop((first, second, other));
+        let usage = budget.0.in_use.lock();
+        assert_eq!((usage.all, usage.by_client.len()), (0, 0));
     }
 }

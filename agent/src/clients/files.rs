@@ -17,7 +17,10 @@ const PAGES_MAX: usize = 1024;
 
 /// Returns the process's file descriptor limit.
 fn allowed() -> usize {
-    getrlimit(Resource::Nofile).current.and_then(|files| files.try_into().ok()).unwrap_or(usize::MAX)
+    match getrlimit(Resource::Nofile).current {
+        Some(limit) => limit.try_into().unwrap_or(usize::MAX),
+        None => usize::MAX,
+    }
 }
 
 /// Returns the connection limit for the HTTP endpoints. A POST or remote write listener also accepts this many
@@ -26,8 +29,8 @@ pub(crate) fn for_pages() -> usize {
     for_pages_of(allowed())
 }
 
-fn for_pages_of(files: usize) -> usize {
-    (files / 16).clamp(1, PAGES_MAX)
+fn for_pages_of(fd_limit: usize) -> usize {
+    (fd_limit / 16).clamp(1, PAGES_MAX)
 }
 
 /// The file descriptor budget for input connections.
@@ -47,63 +50,85 @@ impl InputFiles {
 
     /// Computes the budget for `agent`. Logs a message if it allows fewer connections than the agent's `limits`.
     pub(crate) fn of(agent: &Agent, queues: usize) -> Self {
-        let files = allowed();
-        let (spared, inputs) = Self::out_of(files, agent, queues);
-        let connections = spared.of_http * http_inputs(agent) + spared.shared;
-        let wanted = inputs * agent.limits.connections;
+        let fd_limit = allowed();
+        let (budget, input_count) = Self::out_of(fd_limit, agent, queues);
+
+        let connections = budget.of_http * http_inputs(agent) + budget.shared;
+        let wanted = input_count * agent.limits.connections;
         if connections < wanted {
             tracing::info!(
-                files,
+                files = fd_limit,
                 connections,
                 wanted,
                 "the file descriptor limit is too low for all inputs to reach `limits.connections`; \
                  raise LimitNOFILE or `ulimit -Hn` if you need more"
             );
         }
-        spared
+        budget
     }
 
-    /// Divides `files` descriptors among the inputs of `agent`. Also returns the number of inputs.
-    fn out_of(files: usize, agent: &Agent, queues: usize) -> (Self, usize) {
-        let by_http = http_inputs(agent);
-        let has_stream =
-            |input: Input| matches!(input.listener(), Some(Listener::Stream(it)) if agent.listen.has(it));
-        let inputs = Input::ALL.into_iter().filter(|input| has_stream(*input)).count() + by_http;
-        let sources = agent.poll.len() + agent.collect.len();
-        let pages = for_pages_of(files) * (1 + by_http);
-        let of_link = |link: &Link| match link.upstream {
-            // Each connection uses a second descriptor to monitor its network path.
-            Upstream::Database(Database::Prometheus(_)) => 2 * CONNECTIONS_MAX,
-            _ => OF_LINK,
-        };
-        let kept =
-            OWN + pages + agent.forward.iter().map(of_link).sum::<usize>() * queues + OF_SOURCE * sources;
+    /// Divides `fd_limit` descriptors among the inputs of `agent`. Also returns the number of inputs.
+    fn out_of(fd_limit: usize, agent: &Agent, queues: usize) -> (Self, usize) {
+        let http_count = http_inputs(agent);
+        let stream_count = Input::ALL.into_iter().filter(|&input| has_stream_listener(agent, input)).count();
+        let input_count = stream_count + http_count;
+
+        let endpoint_fds = for_pages_of(fd_limit) * (1 + http_count);
+        let link_fds = agent.forward.iter().map(reserved_fds_for_link).sum::<usize>() * queues;
+        let source_fds = OF_SOURCE * (agent.poll.len() + agent.collect.len());
+        let reserved_fds = OWN + endpoint_fds + link_fds + source_fds;
+
         // Links and polls rarely use their whole reservation at once, so the inputs always get a minimum.
-        let all = files.saturating_sub(kept).max(files / 8);
-        let of_http = if by_http > 0 { all / inputs } else { 0 };
-        let shared = all - of_http * by_http;
-        let own = Input::ALL.map(|input| if has_stream(input) { shared / 10 } else { 0 });
-        (Self { of_http, shared, own }, inputs)
+        let min_input_fds = fd_limit / 8;
+        let input_fds = fd_limit.saturating_sub(reserved_fds).max(min_input_fds);
+
+        let per_http_input = if http_count > 0 { input_fds / input_count } else { 0 };
+        let shared = input_fds - per_http_input * http_count;
+        let min_per_stream = shared / 10;
+        let reserved_by_input =
+            Input::ALL.map(|input| if has_stream_listener(agent, input) { min_per_stream } else { 0 });
+
+        (Self { of_http: per_http_input, shared, own: reserved_by_input }, input_count)
     }
 
-    /// Returns the connection limit for `input`, given the connections that are `open` on the other inputs.
-    pub(super) fn left_for(&self, input: Input, open: impl Fn(Input) -> usize) -> usize {
+    /// Returns the connection limit for `input`, given the `open_connections` on the other inputs.
+    pub(super) fn left_for(&self, input: Input, open_connections: impl Fn(Input) -> usize) -> usize {
         if let Some(Listener::Http(_)) = input.listener() {
             return self.of_http;
         }
-        let is_other =
-            |other: &Input| *other != input && matches!(other.listener(), Some(Listener::Stream(_)));
-        let taken =
-            Input::ALL.into_iter().filter(is_other).map(|other| open(other).max(self.own[other as usize]));
-        self.shared.saturating_sub(taken.sum())
+
+        let mut used_by_others = 0;
+        for other in Input::ALL {
+            let is_stream = matches!(other.listener(), Some(Listener::Stream(_)));
+            if is_stream && other != input {
+                // An idle input keeps its reservation.
+                used_by_others += open_connections(other).max(self.own[other as usize]);
+            }
+        }
+        self.shared.saturating_sub(used_by_others)
     }
+}
+
+/// Returns the descriptors that `link` needs per queue.
+fn reserved_fds_for_link(link: &Link) -> usize {
+    match link.upstream {
+        // Each connection uses a second descriptor to monitor its network path.
+        Upstream::Database(Database::Prometheus(_)) => 2 * CONNECTIONS_MAX,
+        _ => OF_LINK,
+    }
+}
+
+fn has_stream_listener(agent: &Agent, input: Input) -> bool {
+    matches!(input.listener(), Some(Listener::Stream(kind)) if agent.listen.has(kind))
+}
+
+fn has_http_listener(agent: &Agent, input: Input) -> bool {
+    matches!(input.listener(), Some(Listener::Http(kind)) if agent.listen.has(kind))
 }
 
 /// Returns the number of HTTP inputs of `agent`.
 fn http_inputs(agent: &Agent) -> usize {
-    let listens =
-        |input: &Input| matches!(input.listener(), Some(Listener::Http(it)) if agent.listen.has(it));
-    Input::ALL.into_iter().filter(listens).count()
+    Input::ALL.into_iter().filter(|&input| has_http_listener(agent, input)).count()
 }
 
 #[cfg(test)]
@@ -121,26 +146,35 @@ mod tests {
 
     #[test]
     fn the_inputs_share_what_links_and_endpoints_leave() {
-        let left = |listen, queues, of_stomp| {
-            let open = |input| if input == Input::Stomp { of_stomp } else { 0 };
+        let graphite_limit = |listen, queues, stomp_connections| {
+            let open = |input| if input == Input::Stomp { stomp_connections } else { 0 };
             InputFiles::out_of(1024, &agent(listen), queues).0.left_for(Input::Graphite, open)
         };
-        let (one, two) = ("graphite: 127.0.0.1:1", "graphite: 127.0.0.1:1, stomp: 127.0.0.1:2");
-        assert_eq!([left(one, 1, 0), left(one, 1000, 0)], [816, 128]);
-        assert_eq!([left(two, 1, 0), left(two, 1, 500), left(two, 1, 735)], [735, 316, 81]);
+
+        let one_input = "graphite: 127.0.0.1:1";
+        assert_eq!(graphite_limit(one_input, 1, 0), 816);
+        assert_eq!(graphite_limit(one_input, 1000, 0), 128);
+
+        let two_inputs = "graphite: 127.0.0.1:1, stomp: 127.0.0.1:2";
+        assert_eq!(graphite_limit(two_inputs, 1, 0), 735);
+        assert_eq!(graphite_limit(two_inputs, 1, 500), 316);
+        assert_eq!(graphite_limit(two_inputs, 1, 735), 81);
     }
 
     #[test]
     fn the_unit_has_descriptors_for_the_maximum_connections_on_each_input() {
         let unit = include_str!("../../../deploy/systemd/packetboat@.service");
-        let files = unit.lines().find_map(|line| line.strip_prefix("LimitNOFILE=")).unwrap().parse().unwrap();
-        let all = agent(
+        let fd_limit =
+            unit.lines().find_map(|line| line.strip_prefix("LimitNOFILE=")).unwrap().parse().unwrap();
+        let all_inputs = agent(
             "stomp: 127.0.0.1:1, graphite: 127.0.0.1:2, post: 127.0.0.1:3, pickle: 127.0.0.1:4, \
              remote_write: 127.0.0.1:5, unix: /run/a",
         );
-        let (spared, _) = InputFiles::out_of(files, &all, 100);
+
+        let (budget, _) = InputFiles::out_of(fd_limit, &all_inputs, 100);
+
         for input in [Input::Post, Input::RemoteWrite, Input::Stomp, Input::Pickle] {
-            assert!(spared.left_for(input, |_| 60_000) >= 60_000, "{input:?}");
+            assert!(budget.left_for(input, |_| 60_000) >= 60_000, "{input:?}");
         }
     }
 }

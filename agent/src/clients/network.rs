@@ -57,7 +57,10 @@ pub(crate) fn network(peer: IpAddr) -> IpAddr {
 /// Returns the network to which per-client quotas apply. Returns `None` for loopback, which is exempt because a local
 /// proxy or tunnel may carry a whole fleet's traffic.
 pub(crate) fn with_a_share(peer: IpAddr) -> Option<IpAddr> {
-    (!peer.to_canonical().is_loopback()).then(|| network(peer))
+    if peer.to_canonical().is_loopback() {
+        return None;
+    }
+    Some(network(peer))
 }
 
 #[cfg(test)]
@@ -66,13 +69,12 @@ mod tests {
 
     #[test]
     fn an_ipv6_network_is_a_64_bit_prefix_and_loopback_has_no_share() {
-        let check = |peer: &str, expected: &str, has_a_share| {
+        let check = |peer: &str, expected: &str, has_quota| {
             let peer: IpAddr = peer.parse().unwrap();
-            assert_eq!(
-                (network(peer).to_string(), with_a_share(peer).is_some()),
-                (expected.into(), has_a_share)
-            );
+            assert_eq!(network(peer).to_string(), expected);
+            assert_eq!(with_a_share(peer).is_some(), has_quota);
         };
+
         check("192.0.2.1", "192.0.2.1", true);
         check("::ffff:192.0.2.1", "192.0.2.1", true);
         check("2001:db8:1:2:3:4:5:6", "2001:db8:1:2::", true);

@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use topology::model::ExpectedSenders;
 
-use crate::clients::habits::{Habits, OddProducer};
+use crate::clients::habits::{Habits, OddProducer, SendAnomaly};
 
 const SHOWN_MAX: usize = 10;
 const ODD_SHOWN_MAX: usize = 100;
@@ -27,12 +27,13 @@ const RECENT: Duration = Duration::from_secs(3600);
 #[derive(Debug)]
 pub(crate) struct Producers(Mutex<Known>);
 
-/// Each two-element array is `[current period, previous period]`.
 #[derive(Debug)]
 struct Known {
     counts: HashMap<Sender, Count>,
-    lines: [u64; 2],
-    began: [Steady; 2],
+    /// The lines of all producers, including evicted producers.
+    lines: RecentLineCount,
+    period_started_at: Steady,
+    previous_period_started_at: Steady,
     started: Steady,
     /// The time of the last tick, cached to avoid reading the clock on every socket read.
     now: Reading,
@@ -41,11 +42,19 @@ struct Known {
     evicted_sent: [Option<Steady>; Input::ALL.len()],
 }
 
+/// What is known about one producer.
 #[derive(Debug)]
 struct Count {
-    lines: [u64; 2],
+    lines: RecentLineCount,
     example: String,
     habits: Habits,
+}
+
+/// The number of lines in the current and the previous period.
+#[derive(Debug, Default)]
+struct RecentLineCount {
+    current: u64,
+    previous: u64,
 }
 
 /// A producer in `/status.json`.
@@ -64,12 +73,13 @@ pub(crate) struct ProducerShown {
 
 impl Producers {
     pub(crate) fn new(now: Reading) -> Self {
-        let started = now.steady();
+        let started_at = now.steady();
         Self(Mutex::new(Known {
             counts: HashMap::new(),
-            lines: [0; 2],
-            began: [started; 2],
-            started,
+            lines: RecentLineCount::default(),
+            period_started_at: started_at,
+            previous_period_started_at: started_at,
+            started: started_at,
             now,
             expected: ExpectedSenders::default(),
             evicted_sent: Default::default(),
@@ -87,118 +97,182 @@ impl Producers {
         if lines == 0 {
             return;
         }
-        let mut known = self.0.lock();
-        known.lines[0] += lines;
-        let now = known.now;
-        let count = match known.counts.get_mut(from) {
-            Some(count) => count,
-            None => known.add(from.clone()),
+
+        let mut table = self.0.lock();
+        table.lines.current += lines;
+
+        let now = table.now;
+        let stats = match table.counts.get_mut(from) {
+            Some(stats) => stats,
+            None => table.add(from.clone()),
         };
-        if count.lines[0] == 0 {
-            count.example = first_name(text);
+
+        // Refresh the example once per period.
+        if stats.lines.current == 0 {
+            stats.example = first_name(text);
         }
-        count.lines[0] += lines;
-        count.habits.sent(timestamps, now);
+        stats.lines.current += lines;
+        stats.habits.sent(timestamps, now);
     }
 
     /// Starts the next period when it is due. Call this about once per second.
     pub(crate) fn tick(&self, reading: Reading) {
-        let (mut known, now) = (self.0.lock(), reading.steady());
-        known.now = reading;
-        if now.since(known.began[0]) >= PERIOD {
-            (known.lines, known.began) = ([0, known.lines[0]], [now, known.began[0]]);
-            known.retain(|count| {
-                count.lines = [0, count.lines[0]];
-                count.habits.are_worth_keeping(now)
-            });
+        let now = reading.steady();
+        let mut table = self.0.lock();
+        table.now = reading;
+        if now.since(table.period_started_at) < PERIOD {
+            return;
         }
+
+        table.previous_period_started_at = table.period_started_at;
+        table.period_started_at = now;
+        table.lines.start_next_period();
+        for stats in table.counts.values_mut() {
+            stats.lines.start_next_period();
+        }
+
+        table.retain(|stats| stats.habits.are_worth_keeping(now));
     }
 
-    /// Whether all recent clients of `input` are expected to stop. The input received its `last` metric at this time.
-    pub(crate) fn expects_silence(&self, input: Input, last: Steady) -> bool {
-        let Known { counts, expected, evicted_sent, .. } = &*self.0.lock();
-        let others =
-            counts.iter().filter(|(from, _)| from.input == input && !expected.stopped.contains(&from.peer));
-        let mut sent = others.map(|(_, it)| it.habits.last_sent()).chain(evicted_sent[input as usize]);
-        has_clients(input) && !expected.stopped.is_empty() && sent.all(|at| last.since(at) > RECENT)
+    /// Whether all recent clients of `input` are expected to stop.
+    pub(crate) fn expects_silence(&self, input: Input, last_metric_at: Steady) -> bool {
+        let table = self.0.lock();
+        let expected_to_stop = &table.expected.stopped;
+        if !has_clients(input) || expected_to_stop.is_empty() {
+            return false;
+        }
+
+        let is_recent = |sent_at: Steady| last_metric_at.since(sent_at) <= RECENT;
+        for (from, stats) in &table.counts {
+            let should_keep_sending = from.input == input && !expected_to_stop.contains(&from.peer);
+            if should_keep_sending && is_recent(stats.habits.last_sent()) {
+                return false;
+            }
+        }
+
+        let has_recent_evicted_client = table.evicted_sent[input as usize].is_some_and(is_recent);
+        !has_recent_evicted_client
     }
 
     /// Returns the producers that have unexpectedly stopped or have skewed timestamps, most recent first.
     pub(crate) fn odd(&self, now: Reading) -> Vec<OddProducer> {
-        let known = self.0.lock();
-        let clients = || known.counts.iter().filter(|(from, _)| has_clients(from.input));
-        let regular_after =
-            Habits::regular_after(clients().map(|(_, it)| &it.habits), known.started, now.steady());
-        let oddity = |(from, count): (&'_ Sender, &Count)| {
-            let (since, ahead_seconds) = count.habits.oddity(regular_after, now.steady())?;
-            let (client, input) = (from.peer.to_string(), from.input.as_str().to_owned());
-            let expected = match ahead_seconds {
-                None => &known.expected.stopped,
-                Some(..0) => &known.expected.old_timestamps,
-                Some(0..) => &known.expected.future_timestamps,
-            };
-            (!expected.contains(&client)).then(|| OddProducer {
-                client,
-                input,
-                example: count.example.clone(),
-                since_ms: now.to_wall(since),
-                ahead_seconds,
-            })
-        };
-        let mut odd = Vec::from_iter(clients().filter_map(oddity));
-        // A client may have moved to another input.
-        let has_moved = |it: &OddProducer| {
-            let peer = Arc::from(it.client.as_str());
-            let senders = Input::ALL.map(|input| Sender { input, peer: Arc::clone(&peer) });
-            let mut others = senders.iter().filter_map(|from| known.counts.get(from));
-            others.any(|other| now.to_wall(other.habits.last_sent()) > it.since_ms)
-        };
-        odd.retain(|it| it.ahead_seconds.is_some() || !has_moved(it));
-        odd.sort_unstable_by(|one, other| (other.since_ms, &one.client).cmp(&(one.since_ms, &other.client)));
-        odd.truncate(ODD_SHOWN_MAX);
-        odd
+        let table = self.0.lock();
+        let patterns = table.clients().map(|(_, stats)| &stats.habits);
+        let regular_after = Habits::regular_after(patterns, table.started, now.steady());
+
+        let mut producers = Vec::new();
+        for (from, stats) in table.clients() {
+            let Some(anomaly) = stats.habits.oddity(regular_after, now.steady()) else { continue };
+            if table.is_anomaly_expected(&from.peer, &anomaly) {
+                continue;
+            }
+
+            // A client may have moved to another input.
+            let has_stopped = anomaly.ahead_seconds.is_none();
+            if has_stopped && table.has_sent_after(&from.peer, anomaly.since) {
+                continue;
+            }
+
+            producers.push(OddProducer {
+                client: from.peer.to_string(),
+                input: from.input.as_str().to_owned(),
+                example: stats.example.clone(),
+                since_ms: now.to_wall(anomaly.since),
+                ahead_seconds: anomaly.ahead_seconds,
+            });
+        }
+
+        producers.sort_unstable_by(|a, b| b.since_ms.cmp(&a.since_ms).then_with(|| a.client.cmp(&b.client)));
+        producers.truncate(ODD_SHOWN_MAX);
+        producers
     }
 
     /// Returns the top producers, in descending order of volume.
     pub(crate) fn shown(&self, now: Steady) -> Vec<ProducerShown> {
-        let known = self.0.lock();
-        let seconds = now.since(known.began[1]).as_secs_f64().max(1.0);
-        let mut counts: Vec<_> = known.counts.iter().filter(|(_, count)| count.sum() > 0).collect();
-        counts.sort_unstable_by_key(|&(from, count)| (Reverse(count.sum()), &from.peer));
-        let shown = |(from, count): (&Sender, &Count)| ProducerShown {
-            client: from.peer.to_string(),
-            input: from.input.as_str().to_owned(),
-            metrics_per_second: count.sum() as f64 / seconds,
-            share: count.sum() as f64 / (known.lines[0] + known.lines[1]) as f64,
-            example: count.example.clone(),
-        };
-        counts.into_iter().take(SHOWN_MAX).map(shown).collect()
+        let table = self.0.lock();
+        let seconds = now.since(table.previous_period_started_at).as_secs_f64().max(1.0);
+
+        let mut ranking: Vec<_> = table.counts.iter().filter(|(_, stats)| stats.lines.total() > 0).collect();
+        ranking.sort_unstable_by_key(|&(from, stats)| (Reverse(stats.lines.total()), &from.peer));
+
+        ranking
+            .into_iter()
+            .take(SHOWN_MAX)
+            .map(|(from, stats)| ProducerShown {
+                client: from.peer.to_string(),
+                input: from.input.as_str().to_owned(),
+                metrics_per_second: stats.lines.total() as f64 / seconds,
+                share: stats.lines.total() as f64 / table.lines.total() as f64,
+                example: stats.example.clone(),
+            })
+            .collect()
     }
 }
 
 impl Known {
-    fn retain(&mut self, mut is_kept: impl FnMut(&mut Count) -> bool) {
-        for (from, count) in self.counts.extract_if(|_, count| !is_kept(count)) {
+    /// The producers that connect to an input, without nodes and poll targets.
+    fn clients(&self) -> impl Iterator<Item = (&Sender, &Count)> {
+        self.counts.iter().filter(|(from, _)| has_clients(from.input))
+    }
+
+    /// Whether `expected_senders` suppresses this kind of `anomaly` for `client`.
+    fn is_anomaly_expected(&self, client: &str, anomaly: &SendAnomaly) -> bool {
+        let expected_clients = match anomaly.ahead_seconds {
+            None => &self.expected.stopped,
+            Some(..0) => &self.expected.old_timestamps,
+            Some(0..) => &self.expected.future_timestamps,
+        };
+        expected_clients.contains(client)
+    }
+
+    /// Whether `client` has sent metrics to any input after `time`.
+    fn has_sent_after(&self, client: &Arc<str>, time: Steady) -> bool {
+        Input::ALL.into_iter().any(|input| {
+            let sender = Sender { input, peer: Arc::clone(client) };
+            self.counts.get(&sender).is_some_and(|stats| stats.habits.last_sent() > time)
+        })
+    }
+
+    /// Evicts the producers that `should_keep` does not select, and remembers per input when they last sent.
+    fn retain(&mut self, should_keep: impl Fn(&Count) -> bool) {
+        for (from, stats) in self.counts.extract_if(|_, stats| !should_keep(stats)) {
+            if self.expected.stopped.contains(&from.peer) {
+                continue;
+            }
+
+            let sent_at = stats.habits.last_sent();
             let latest = &mut self.evicted_sent[from.input as usize];
-            *latest =
-                (!self.expected.stopped.contains(&from.peer)).then(|| count.habits.last_sent()).max(*latest);
+            if latest.is_none_or(|latest| sent_at > latest) {
+                *latest = Some(sent_at);
+            }
         }
     }
 
+    /// Adds a producer. If the table is full, first evicts the lower-volume half.
     fn add(&mut self, from: Sender) -> &mut Count {
         if self.counts.len() >= KNOWN_MAX {
-            let mut sums: Vec<u64> = self.counts.values().map(Count::sum).collect();
-            let (_, &mut median, _) = sums.select_nth_unstable(KNOWN_MAX / 2);
-            self.retain(|count| count.sum() > median);
+            let mut volumes: Vec<u64> = self.counts.values().map(|stats| stats.lines.total()).collect();
+            let (_, &mut median, _) = volumes.select_nth_unstable(KNOWN_MAX / 2);
+            self.retain(|stats| stats.lines.total() > median);
         }
-        let habits = Habits::new(self.now.steady());
-        self.counts.entry(from).or_insert(Count { lines: [0; 2], example: String::new(), habits })
+
+        let stats = Count {
+            lines: RecentLineCount::default(),
+            example: String::new(),
+            habits: Habits::new(self.now.steady()),
+        };
+        self.counts.entry(from).or_insert(stats)
     }
 }
 
-impl Count {
-    fn sum(&self) -> u64 {
-        self.lines[0] + self.lines[1]
+impl RecentLineCount {
+    fn start_next_period(&mut self) {
+        self.previous = self.current;
+        self.current = 0;
+    }
+
+    fn total(&self) -> u64 {
+        self.current + self.previous
     }
 }
 
@@ -208,8 +282,8 @@ fn has_clients(input: Input) -> bool {
 }
 
 fn first_name(text: &[u8]) -> String {
-    let name = text.iter().take(EXAMPLE_BYTES_MAX).take_while(|&&byte| byte != b' ').count();
-    String::from_utf8_lossy(&text[..name]).into_owned()
+    let name_len = text.iter().take(EXAMPLE_BYTES_MAX).take_while(|&&byte| byte != b' ').count();
+    String::from_utf8_lossy(&text[..name_len]).into_owned()
 }
 
 #[cfg(test)]
@@ -218,6 +292,10 @@ mod tests {
 
     fn at(Steady(ms): Steady) -> Reading {
         Reading { wall: forwarder::Wall(ms), stepped: forwarder::Offset(0) }
+    }
+
+    fn at_minute(minute: i64) -> Reading {
+        at(Steady(minute * 60_000))
     }
 
     fn from(client: impl ToString) -> Sender {
@@ -229,6 +307,7 @@ mod tests {
         let producers = Producers::new(at(Steady(0)));
         producers.sent(&from("small"), 1500, b"a 1 1\n", None);
         producers.sent(&from("large"), 4500, b"web.load 1 1\nb 1 1\n", None);
+
         producers.tick(at(Steady(0) + PERIOD));
         let large = ProducerShown {
             client: "large".to_owned(),
@@ -237,33 +316,38 @@ mod tests {
             share: 0.75,
             example: "web.load".to_owned(),
         };
-        assert_eq!(
-            (&producers.shown(Steady(0) + PERIOD)[0], producers.shown(Steady(0) + PERIOD).len()),
-            (&large, 2)
-        );
+        let views = producers.shown(Steady(0) + PERIOD);
+        assert_eq!(views[0], large);
+        assert_eq!(views.len(), 2);
+
         producers.tick(at(Steady(0) + 2 * PERIOD));
         assert_eq!(producers.shown(Steady(0) + 2 * PERIOD), []);
     }
 
     #[test]
     fn a_producer_that_has_stopped_is_reported_for_a_day() {
-        let (producers, minute) =
-            (Producers::new(at(Steady(0))), |minutes: i64| at(Steady(minutes * 60_000)));
-        let mut named = Vec::new();
-        for minutes in 0..26 * 60 {
-            producers.tick(minute(minutes));
-            producers.sent(&from("web"), u64::from(minutes <= 60), b"web.load 1 1\n", None);
-            let input = if minutes < 60 { Input::Udp } else { Input::Graphite };
+        let producers = Producers::new(at_minute(0));
+
+        let mut reports = Vec::new();
+        for minute in 0..26 * 60 {
+            producers.tick(at_minute(minute));
+            let lines = if minute <= 60 { 1 } else { 0 };
+            producers.sent(&from("web"), lines, b"web.load 1 1\n", None);
+            let input = if minute < 60 { Input::Udp } else { Input::Graphite };
             producers.sent(&Sender { input, ..from("moves") }, 1, b"", None);
-            named.extend(producers.odd(minute(minutes)).into_iter().map(|it| (minutes, it.example)));
+
+            for producer in producers.odd(at_minute(minute)) {
+                reports.push((minute, producer.example));
+            }
         }
-        assert_eq!((&named[0], named.len() / 60), (&(65, "web.load".to_owned()), 23));
+
+        assert_eq!(reports[0], (65, "web.load".to_owned()));
+        assert_eq!(reports.len() / 60, 23);
     }
 
     #[test]
     fn only_the_listed_warning_of_a_listed_client_is_suppressed() {
-        let minute = |minutes: i64| at(Steady(minutes * 60_000));
-        let producers = Producers::new(minute(0));
+        let producers = Producers::new(at_minute(0));
         let text = "mesh: m\nagents: { a: { serve: true, expected_senders: { stopped: uid 1, old_timestamps: [uid 2, uid 3, uid 4] } } }";
         producers.set_expected(
             topology::Topology::parse(text).unwrap().agent("a").unwrap().expected_senders.clone(),
@@ -276,25 +360,27 @@ mod tests {
             ("uid 4", Input::Graphite, 0..90, 3600),
             ("short-lived", Input::Post, 30..32, 0),
         ];
-        for minutes in 0..90 {
-            producers.tick(minute(minutes));
-            for (client, input, active, ahead) in senders.clone() {
-                let timestamp = minutes * 60 + ahead;
+
+        for minute in 0..90 {
+            producers.tick(at_minute(minute));
+            for (client, input, active_minutes, ahead_seconds) in senders.clone() {
+                let timestamp = minute * 60 + ahead_seconds;
                 producers.sent(
                     &Sender { input, ..from(client) },
-                    active.contains(&minutes).into(),
+                    active_minutes.contains(&minute).into(),
                     b"",
                     Some((timestamp, timestamp)),
                 );
             }
         }
-        assert_eq!(
-            Vec::from_iter(producers.odd(minute(89)).into_iter().map(|it| it.client)),
-            ["uid 2", "uid 4"]
-        );
+
+        let clients: Vec<_> =
+            producers.odd(at_minute(89)).into_iter().map(|producer| producer.client).collect();
+        assert_eq!(clients, ["uid 2", "uid 4"]);
+
         let inputs = [Input::Unix, Input::Post, Input::Graphite, Input::Queue];
         assert_eq!(
-            inputs.map(|it| producers.expects_silence(it, minute(59).steady())),
+            inputs.map(|input| producers.expects_silence(input, at_minute(59).steady())),
             [true, false, false, false]
         );
     }
@@ -306,8 +392,10 @@ mod tests {
             producers.sent(&from(client), 1, b"", None);
             producers.sent(&from(format!("large {}", client % 10)), 1, b"", None);
         }
-        let shown = producers.shown(Steady(1000));
-        assert!(shown.iter().all(|it| it.client.starts_with("large") && it.share == 0.05), "{shown:?}");
-        assert!(shown.len() == SHOWN_MAX && producers.0.lock().counts.len() <= KNOWN_MAX);
+
+        let views = producers.shown(Steady(1000));
+        assert!(views.iter().all(|view| view.client.starts_with("large") && view.share == 0.05), "{views:?}");
+        assert_eq!(views.len(), SHOWN_MAX);
+        assert!(producers.0.lock().counts.len() <= KNOWN_MAX);
     }
 }

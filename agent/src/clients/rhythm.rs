@@ -24,11 +24,18 @@ impl Rhythm {
 
     /// Records another event.
     pub(super) fn beat(&mut self, now: Steady) {
-        *self = match now.since(self.last) {
-            Duration::ZERO => return,
-            gap if gap > GAP_MAX => Self::at(now),
-            gap => Self { last: now, gap: gap.max(self.gap.saturating_sub(gap / 8)), ..*self },
-        };
+        let gap = now.since(self.last);
+        if gap.is_zero() {
+            return;
+        }
+        if gap > GAP_MAX {
+            *self = Self::at(now);
+            return;
+        }
+
+        let decay = gap / 8;
+        self.gap = self.gap.saturating_sub(decay).max(gap);
+        self.last = now;
     }
 
     /// The time from the first event to the last.
@@ -36,8 +43,10 @@ impl Rhythm {
         self.last.since(self.first)
     }
 
-    /// Whether two events are overdue and the silence has lasted for `least` or longer.
-    pub(super) fn has_stopped(&self, least: Duration, now: Steady) -> bool {
-        now.since(self.last) >= least.max(3 * self.gap)
+    /// Whether two events are overdue and the silence has lasted for `min_silence` or longer.
+    pub(super) fn has_stopped(&self, min_silence: Duration, now: Steady) -> bool {
+        let silence = now.since(self.last);
+        let are_two_events_overdue = silence >= 3 * self.gap;
+        are_two_events_overdue && silence >= min_silence
     }
 }

@@ -33,16 +33,21 @@ impl SessionErrors {
     /// Logs that the session of `peer` closed because of `error`. A new error or client is logged immediately, and
     /// repeats once per minute.
     pub(crate) fn log(&mut self, peer: impl Into<Peer> + Display + Copy, error: &dyn Display) {
-        let (now, error, client) = (Instant::now(), error.to_string(), peer.into());
+        let now = Instant::now();
+        let error = error.to_string();
+        let client = peer.into();
+
         if let Some(clients) = &self.noted_in {
             clients.session_refused(client, &error);
         }
-        let logged = self.throttle.failed(now, &format!("{client} {error}"));
+
+        let summary = self.throttle.failed(now, &format!("{client} {error}"));
         // Sessions are independent, so after a quiet minute any error is treated as new.
         self.throttle.recovered(now);
-        match logged {
-            Some(repeated) => {
-                let failures = repeated.attempts;
+
+        match summary {
+            Some(summary) => {
+                let failures = summary.attempts;
                 tracing::warn!(%peer, reason = error, failures, "{} session ended", self.protocol);
             }
             None => tracing::debug!(%peer, reason = error, "{} session ended", self.protocol),

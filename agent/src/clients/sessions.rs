@@ -48,25 +48,29 @@ impl<L: Accept, P: Into<Peer> + Display + Copy + Send + 'static> Sessions<L, P> 
         loop {
             tokio::select! {
                 () = stop.cancelled() => return None,
-                Some(ended) = self.tasks.join_next() => report(ended, &mut self.errors),
-                accepted = self.accept_loop.accept(&self.listeners) => return Some(accepted),
+                Some(result) = self.tasks.join_next() => report(result, &mut self.errors),
+                connection = self.accept_loop.accept(&self.listeners) => return Some(connection),
             }
         }
     }
 
     /// Closes the oldest silent connection if `input` is at its connection limit.
     pub(crate) async fn make_room(&mut self, clients: &Clients, input: Input) {
-        let most = clients.connections_max(input);
-        if self.tasks.len() >= most && self.silent.close_oldest().await {
+        if self.tasks.len() < clients.connections_max(input) {
+            return;
+        }
+
+        let has_closed_one = self.silent.close_oldest().await;
+        if has_closed_one {
             self.wait_for_one().await;
         }
     }
 
     /// Admits a new connection from `peer`.
     pub(crate) fn enter(&self, clients: &Clients, peer: P, input: Input) -> Result<ConnectionPermit, Limit> {
-        let most = clients.connections_max(input);
-        if self.tasks.len() >= most {
-            return Err(Limit::All(most));
+        let max_connections = clients.connections_max(input);
+        if self.tasks.len() >= max_connections {
+            return Err(Limit::All(max_connections));
         }
         clients.enter(peer, input).map_err(Limit::OfClient)
     }
@@ -77,7 +81,8 @@ impl<L: Accept, P: Into<Peer> + Display + Copy + Send + 'static> Sessions<L, P> 
         silence: Weak<()>,
         session: impl Future<Output = Ended<P>> + Send + 'static,
     ) {
-        self.silent.add(silence, self.tasks.spawn(session));
+        let abort_handle = self.tasks.spawn(session);
+        self.silent.add(silence, abort_handle);
     }
 
     /// Returns the number of running sessions.
@@ -87,36 +92,38 @@ impl<L: Accept, P: Into<Peer> + Display + Copy + Send + 'static> Sessions<L, P> 
 
     /// Waits until one session has ended.
     pub(crate) async fn wait_for_one(&mut self) {
-        if let Some(ended) = self.tasks.join_next().await {
-            report(ended, &mut self.errors);
+        if let Some(result) = self.tasks.join_next().await {
+            report(result, &mut self.errors);
         }
     }
 
     /// Logs why `peer` was rejected.
-    pub(crate) fn refused(&mut self, peer: P, why: &dyn Display) {
-        self.errors.log(peer, why);
+    pub(crate) fn refused(&mut self, peer: P, reason: &dyn Display) {
+        self.errors.log(peer, reason);
     }
 
-    /// Stops listening, and waits for the sessions. Returns how many it had to close after `limit`.
-    pub(crate) async fn finish(self, limit: Duration) -> usize {
+    /// Stops listening, and waits for the sessions. Returns how many it had to close after `grace_period`.
+    pub(crate) async fn finish(self, grace_period: Duration) -> usize {
         let Self { listeners, mut tasks, mut errors, .. } = self;
         drop(listeners);
-        let all_ended = async {
-            while let Some(ended) = tasks.join_next().await {
-                report(ended, &mut errors);
+
+        let wait_for_all = async {
+            while let Some(result) = tasks.join_next().await {
+                report(result, &mut errors);
             }
         };
-        timeout(limit, all_ended).await.unwrap_or_default();
-        let late = tasks.len();
+        timeout(grace_period, wait_for_all).await.unwrap_or_default();
+
+        let unfinished_count = tasks.len();
         tasks.shutdown().await;
-        late
+        unfinished_count
     }
 }
 
-fn report<P: Into<Peer> + Display + Copy>(ended: Result<Ended<P>, JoinError>, errors: &mut SessionErrors) {
-    match ended {
+fn report<P: Into<Peer> + Display + Copy>(result: Result<Ended<P>, JoinError>, errors: &mut SessionErrors) {
+    match result {
         Ok(None) => {}
-        Ok(Some((peer, why))) => errors.log(peer, &why),
+        Ok(Some((peer, reason))) => errors.log(peer, &reason),
         // The listener evicted this silent connection for a new one.
         Err(error) if error.is_cancelled() => {}
         Err(error) => {

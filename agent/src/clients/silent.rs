@@ -32,33 +32,42 @@ struct Connection {
 impl SilentConnections {
     /// Adds a new connection, which counts as silent while `silence` is alive.
     pub(crate) fn add(&mut self, silence: Weak<()>, session: AbortHandle) {
+        // Prune only when the queue would have to grow, which amortizes the cost.
         if self.connections.len() == self.connections.capacity() {
             self.connections.retain(Connection::is_silent);
             self.connections.reserve(self.connections.len());
         }
+
         self.connections.push_back(Connection { accepted: Instant::now(), silence, session });
     }
 
     /// Closes the oldest silent connection once its grace period has expired. Returns whether a connection was closed.
     pub(crate) async fn close_oldest(&mut self) -> bool {
         while let Some(oldest) = self.connections.front() {
-            let due = oldest.accepted + GRACE;
-            if oldest.is_silent() && Instant::now() < due {
+            if !oldest.is_silent() {
+                self.connections.pop_front();
+                continue;
+            }
+
+            let grace_ends_at = oldest.accepted + GRACE;
+            if Instant::now() < grace_ends_at {
                 self.connections.retain(Connection::is_silent);
                 if self.connections.len() < CROWD {
                     return false;
                 }
-                tokio::time::sleep_until(due).await;
-            } else if let Some(oldest) = self.connections.pop_front().filter(Connection::is_silent) {
-                oldest.session.abort();
-                if let Some(since) = self.log.failed(Instant::now(), "") {
-                    tracing::warn!(
-                        closed = since.attempts,
-                        "connection limit reached; closing silent connections to accept new ones"
-                    );
-                }
-                return true;
+                tokio::time::sleep_until(grace_ends_at).await;
+                continue;
             }
+
+            oldest.session.abort();
+            self.connections.pop_front();
+            if let Some(evictions) = self.log.failed(Instant::now(), "") {
+                tracing::warn!(
+                    closed = evictions.attempts,
+                    "connection limit reached; closing silent connections to accept new ones"
+                );
+            }
+            return true;
         }
         false
     }

@@ -73,9 +73,9 @@ impl TroubledClients {
 
     /// Records rejected lines sent by `from`. `last` is the most recent one.
     pub(crate) fn lines_refused(&self, from: &Sender, lines: u64, last: &Refused) {
-        let trouble = if from.input == Input::Link { Trouble::Samples } else { Trouble::Lines };
+        let kind = if from.input == Input::Link { Trouble::Samples } else { Trouble::Lines };
         let reason = last.reason.as_str();
-        self.note(&from.peer, trouble, lines, reason, line::hint(reason, &last.line));
+        self.note(&from.peer, kind, lines, reason, line::hint(reason, &last.line));
     }
 
     /// Records that a session of `client` closed with an error.
@@ -85,8 +85,9 @@ impl TroubledClients {
 
     /// Records that `client` has opened a session, which clears its session problem until the next rejection.
     pub(crate) fn session_began(&self, client: impl Into<Peer>) {
-        if let Some(known) = self.known.lock().get_mut(&(client.into().to_string(), Trouble::Sessions)) {
-            known.is_restored = true;
+        let key = (client.into().to_string(), Trouble::Sessions);
+        if let Some(history) = self.known.lock().get_mut(&key) {
+            history.is_restored = true;
         }
     }
 
@@ -108,48 +109,61 @@ impl TroubledClients {
     /// Returns the clients that currently have errors.
     pub(crate) fn shown(&self) -> Vec<TroubledClient> {
         let now = self.clock.read();
-        let mut known = self.known.lock();
-        known.retain(|_, it| now.steady().since(it.refusals.last) < GAP_MAX);
-        let shown = |((client, trouble), it): (&(String, Trouble), &Known)| TroubledClient {
-            client: client.clone(),
-            trouble: *trouble,
-            count: it.count,
-            reason: it.reason.clone(),
-            hint: it.hint.clone(),
-            first_ms: now.to_wall(it.refusals.first),
-            last_ms: now.to_wall(it.refusals.last),
-        };
-        known.iter().filter(|(_, it)| it.lasts(now.steady())).map(shown).collect()
+        let mut histories = self.known.lock();
+        histories.retain(|_, history| !history.has_expired(now.steady()));
+
+        histories
+            .iter()
+            .filter(|(_, history)| history.lasts(now.steady()))
+            .map(|((client, kind), history)| TroubledClient {
+                client: client.clone(),
+                trouble: *kind,
+                count: history.count,
+                reason: history.reason.clone(),
+                hint: history.hint.clone(),
+                first_ms: now.to_wall(history.refusals.first),
+                last_ms: now.to_wall(history.refusals.last),
+            })
+            .collect()
     }
 
-    fn note(&self, client: &str, trouble: Trouble, count: u64, reason: &str, hint: Option<&str>) {
+    fn note(&self, client: &str, kind: Trouble, count: u64, reason: &str, hint: Option<&str>) {
         let now = self.clock.steady();
-        let key = (client.to_owned(), trouble);
-        let mut known = self.known.lock();
-        let before = known.remove(&key).filter(|it| now.since(it.refusals.last) < GAP_MAX);
-        if known.len() >= KNOWN_MAX
-            && let Some(quietest) =
-                known.iter().min_by_key(|(_, it)| it.refusals.last).map(|(key, _)| key.clone())
+        let key = (client.to_owned(), kind);
+        let mut history = Known {
+            count,
+            reason: reason.to_owned(),
+            hint: hint.map(str::to_owned),
+            refusals: Rhythm::at(now),
+            is_restored: false,
+        };
+
+        // Continue the previous history, unless the client has been quiet for long.
+        let mut histories = self.known.lock();
+        let previous = histories.remove(&key);
+        if let Some(previous) = previous
+            && !previous.has_expired(now)
         {
-            known.remove(&quietest);
+            history.count += previous.count;
+            history.refusals = previous.refusals;
+            history.refusals.beat(now);
         }
-        let (mut refusals, count) =
-            before.map_or((Rhythm::at(now), count), |it| (it.refusals, it.count + count));
-        refusals.beat(now);
-        known.insert(
-            key,
-            Known {
-                count,
-                reason: reason.to_owned(),
-                hint: hint.map(str::to_owned),
-                refusals,
-                is_restored: false,
-            },
-        );
+
+        if histories.len() >= KNOWN_MAX {
+            let oldest = histories.iter().min_by_key(|(_, history)| history.refusals.last);
+            if let Some(oldest_key) = oldest.map(|(key, _)| key.clone()) {
+                histories.remove(&oldest_key);
+            }
+        }
+        histories.insert(key, history);
     }
 }
 
 impl Known {
+    fn has_expired(&self, now: Steady) -> bool {
+        now.since(self.refusals.last) >= GAP_MAX
+    }
+
     fn lasts(&self, now: Steady) -> bool {
         !self.is_restored && !self.refusals.has_stopped(SHOWN_MIN, now)
     }
@@ -172,42 +186,50 @@ mod tests {
         let clients = TroubledClients::new(Clock::manual(Arc::clone(&now_ms)));
         let from = Sender { input: Input::Graphite, peer: "192.0.2.7".into() };
         let entry = |count, first_ms, last_ms| {
-            let (client, reason) = ("192.0.2.7".to_owned(), "fields".to_owned());
             vec![TroubledClient {
-                client,
+                client: "192.0.2.7".to_owned(),
                 trouble: Trouble::Lines,
                 count,
-                reason,
+                reason: "fields".to_owned(),
                 hint: None,
                 first_ms: Wall(first_ms),
                 last_ms: Wall(last_ms),
             }]
         };
-        let refused = |reason| Refused { reason, line: b"x".to_vec() };
-        clients.lines_refused(&from, 3, &refused(Reason::Value));
+        let rejection = |reason| Refused { reason, line: b"x".to_vec() };
+
+        clients.lines_refused(&from, 3, &rejection(Reason::Value));
         now_ms.store(9, Ordering::Relaxed);
-        clients.lines_refused(&from, 4, &refused(Reason::Fields));
+        clients.lines_refused(&from, 4, &rejection(Reason::Fields));
         assert_eq!(clients.shown(), entry(7, 5, 9));
+
         now_ms.store(9 + KEPT_MS, Ordering::Relaxed);
-        clients.lines_refused(&from, 1, &refused(Reason::Fields));
+        clients.lines_refused(&from, 1, &rejection(Reason::Fields));
         assert_eq!(clients.shown(), entry(1, 9 + KEPT_MS, 9 + KEPT_MS));
+
         now_ms.store(9 + 2 * KEPT_MS, Ordering::Relaxed);
         assert_eq!(clients.shown(), []);
     }
 
     #[test]
     fn a_problem_clears_when_its_cause_does() {
-        let (now_ms, web) = (Arc::new(AtomicI64::new(0)), IpAddr::from([192, 0, 2, 7]));
+        let now_ms = Arc::new(AtomicI64::new(0));
+        let web = IpAddr::from([192, 0, 2, 7]);
         let clients = TroubledClients::new(Clock::manual(Arc::clone(&now_ms)));
         let is_shown_after = |seconds: i64| {
             now_ms.fetch_add(seconds * 1000, Ordering::Relaxed);
             !clients.shown().is_empty()
         };
+
         clients.session_refused(web, "the client rejected our certificate");
         clients.session_began(web);
         assert!(!is_shown_after(5));
+
         clients.session_refused(web, "wrong login");
-        assert!(is_shown_after(119) && !is_shown_after(1) && !is_shown_after(180));
+        assert!(is_shown_after(119));
+        assert!(!is_shown_after(1));
+        assert!(!is_shown_after(180));
+
         clients.session_refused(web, "wrong login");
         assert!(is_shown_after(400), "a job that fails every five minutes stays");
     }
@@ -216,12 +238,14 @@ mod tests {
     fn the_memory_is_bounded_and_keeps_the_latest_clients() {
         let now_ms = Arc::new(AtomicI64::new(0));
         let clients = TroubledClients::new(Clock::manual(Arc::clone(&now_ms)));
+
         for client in 0..3 * KNOWN_MAX {
             now_ms.fetch_add(1, Ordering::Relaxed);
             clients.session_refused(IpAddr::V4(u32::try_from(client).unwrap().into()), "wrong login");
         }
-        let shown = clients.shown();
-        assert_eq!(shown.len(), KNOWN_MAX);
-        assert!(shown.iter().all(|client| client.last_ms.0 > 2 * KNOWN_MAX as i64));
+
+        let views = clients.shown();
+        assert_eq!(views.len(), KNOWN_MAX);
+        assert!(views.iter().all(|client| client.last_ms.0 > 2 * KNOWN_MAX as i64));
     }
 }

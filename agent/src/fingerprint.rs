@@ -10,6 +10,7 @@ pub(crate) struct FileFingerprint {
     device: u64,
     inode: u64,
     size: u64,
+    /// The mtime, in seconds and nanoseconds.
     modified: (i64, i64),
     /// The ctime. It also reflects owner and mode changes, which may make the file readable.
     changed: (i64, i64),
@@ -28,7 +29,8 @@ impl FileFingerprint {
 
     /// When the file changed last, in whole seconds since the Unix epoch.
     pub(crate) fn changed_seconds(&self) -> i64 {
-        self.changed.0
+        let (seconds, _nanoseconds) = self.changed;
+        seconds
     }
 }
 
@@ -55,22 +57,25 @@ mod tests {
     #[tokio::test]
     async fn every_way_to_replace_a_file_is_noticed() {
         let dir = tempfile::tempdir().unwrap();
-        let (file, new) = (dir.path().join("a"), dir.path().join("b"));
+        let file = dir.path().join("a");
+        let replacement = dir.path().join("b");
         let mut before = FileFingerprints::of([file.as_path()].into_iter()).await;
         assert_eq!(before, FileFingerprints(vec![None]));
+
         let write = || std::fs::write(&file, "1").unwrap();
-        let longer = || std::fs::write(&file, "22").unwrap();
+        let grow = || std::fs::write(&file, "22").unwrap();
         let rename = || {
-            std::fs::write(&new, "33").unwrap();
-            std::fs::rename(&new, &file).unwrap();
+            std::fs::write(&replacement, "33").unwrap();
+            std::fs::rename(&replacement, &file).unwrap();
         };
         let link = || {
-            std::fs::write(&new, "44").unwrap();
+            std::fs::write(&replacement, "44").unwrap();
             std::fs::remove_file(&file).unwrap();
-            std::os::unix::fs::symlink(&new, &file).unwrap();
+            std::os::unix::fs::symlink(&replacement, &file).unwrap();
         };
         let remove = || std::fs::remove_file(&file).unwrap();
-        for change in [&write as &dyn Fn(), &longer, &rename, &link, &remove] {
+
+        for change in [&write as &dyn Fn(), &grow, &rename, &link, &remove] {
             change();
             let after = FileFingerprints::of([file.as_path()].into_iter()).await;
             assert_ne!(after, before);

@@ -63,7 +63,7 @@ pub(crate) struct CertificateShown {
 
 impl CertificateShown {
     pub(crate) fn has_expired(&self) -> bool {
-        self.expiry_seconds.is_some_and(|left| left < 0)
+        self.expiry_seconds.is_some_and(|seconds| seconds < 0)
     }
 }
 
@@ -104,7 +104,8 @@ impl Registry {
 
     /// Adds a gauge that has this value.
     pub(crate) fn show(&self, name: &str, help: &str, value: f64) -> Result<(), MetricsError> {
-        self.gauge(name, help).map(|gauge| gauge.set(value))
+        self.gauge(name, help)?.set(value);
+        Ok(())
     }
 
     /// Adds a gauge that has one series for each value of `label`.
@@ -116,52 +117,60 @@ impl Registry {
         series: impl Iterator<Item = (&'a str, f64)>,
     ) -> Result<(), MetricsError> {
         let gauges = self.gauges(name, help, &[label])?;
-        series.for_each(|(of, value)| gauges.with_label_values(&[of]).set(value));
+        for (label_value, value) in series {
+            gauges.with_label_values(&[label_value]).set(value);
+        }
         Ok(())
     }
 
+    /// Adds a histogram that has one series per link.
     fn histograms(&self, name: &str, help: &str, buckets: &[f64]) -> Result<HistogramVec, MetricsError> {
-        self.register(HistogramVec::new(HistogramOpts::new(name, help).buckets(buckets.to_vec()), &["to"]))
+        let options = HistogramOpts::new(name, help).buckets(buckets.to_vec());
+        self.register(HistogramVec::new(options, &["to"]))
     }
 }
 
 impl Metrics {
     /// Creates all metrics in a new registry.
     pub fn new() -> Result<Self, MetricsError> {
-        let make = Registry::default();
-        let commit = HistogramOpts::new(
+        let registry = Registry::default();
+        registry.0.register(Box::new(ProcessUsage::new()?))?;
+
+        let help = "Always 1. The labels name the version and the source revision.";
+        let build_info = registry.gauges("packetboat_build_info", help, &["version", "revision"])?;
+        build_info.with_label_values(&[env!("CARGO_PKG_VERSION"), env!("PACKETBOAT_REVISION")]).set(1.0);
+
+        let commit_options = HistogramOpts::new(
             "packetboat_commit_seconds",
             "Duration of a spool transaction, including its fsync.",
-        );
-        make.0.register(Box::new(ProcessUsage::new()?))?;
-        let help = "Always 1. The labels name the version and the source revision.";
-        let build = make.gauges("packetboat_build_info", help, &["version", "revision"])?;
-        build.with_label_values(&[env!("CARGO_PKG_VERSION"), env!("PACKETBOAT_REVISION")]).set(1.0);
+        )
+        .buckets(SECONDS_BUCKETS.to_vec());
+
         Ok(Self {
-            poll_up: make.gauges(
+            poll_up: registry.gauges(
                 "packetboat_poll_up",
                 "1 if the last poll of a munin-node or an exporter succeeded, otherwise 0.",
                 &["target"],
             )?,
-            accepted: make.counters(
+            accepted: registry.counters(
                 "packetboat_accepted_metrics_total",
                 "Metrics committed to the spool, by input.",
                 &["input"],
             )?,
-            rejected: make.counters(
+            rejected: registry.counters(
                 "packetboat_rejected_metrics_total",
                 "Rejected lines, by input and reason.",
                 &["input", "reason"],
             )?,
-            duplicates: make.counters(
+            duplicates: registry.counters(
                 "packetboat_duplicate_batches_total",
                 "Duplicate batches from other nodes that were ignored, by origin.",
                 &["origin"],
             )?,
-            commit_seconds: make.register(Histogram::with_opts(commit.buckets(SECONDS_BUCKETS.to_vec())))?,
-            links: LinkMetrics::new(&make)?,
+            commit_seconds: registry.register(Histogram::with_opts(commit_options))?,
+            links: LinkMetrics::new(&registry)?,
             certificates: Mutex::default(),
-            registry: make,
+            registry,
         })
     }
 
@@ -201,14 +210,15 @@ impl Metrics {
         self.rejected.with_label_values(&[input.as_str(), reason.as_str()]).inc_by(lines);
     }
 
-    /// The total number of lines rejected since startup.
+    /// The total number of lines rejected since startup, except for NaN values.
     pub fn refused_lines(&self) -> u64 {
-        let refused = |input: Input| {
-            let of =
-                |reason: Reason| self.rejected.with_label_values(&[input.as_str(), reason.as_str()]).get();
-            input.reasons().filter(|reason| *reason != Reason::Nan).map(of).sum::<u64>()
-        };
-        Input::ALL.into_iter().map(refused).sum()
+        let mut total = 0;
+        for input in Input::ALL {
+            for reason in input.reasons().filter(|reason| *reason != Reason::Nan) {
+                total += self.rejected.with_label_values(&[input.as_str(), reason.as_str()]).get();
+            }
+        }
+        total
     }
 
     /// Returns an observer that counts what happens on the link `to`. Metrics count as delivered if `kind` is
@@ -218,17 +228,16 @@ impl Metrics {
     }
 
     /// Counts the parts of a remote write request that were skipped for a subscriber.
-    pub(crate) fn left_out(&self, left_out: LeftOut) {
-        self.links.left_out.add(left_out);
+    pub(crate) fn left_out(&self, counts: LeftOut) {
+        self.links.left_out.add(counts);
     }
 
     /// Sets the gauges of the certificate in `file`. `expiry_seconds` is the time until it expires, if it was ever
-    /// loaded. `stale` means that the file's current content is not in use.
-    pub fn certificate(&self, file: &Path, expiry_seconds: Option<i64>, stale: bool) {
+    /// loaded. `is_stale` means that the file's current content is not in use.
+    pub fn certificate(&self, file: &Path, expiry_seconds: Option<i64>, is_stale: bool) {
         let file = file.display().to_string();
-        self.certificates
-            .lock()
-            .insert(file.clone(), CertificateShown { file, expiry_seconds, is_stale: stale });
+        let view = CertificateShown { file: file.clone(), expiry_seconds, is_stale };
+        self.certificates.lock().insert(file, view);
     }
 
     /// The certificates that the gauges show.
@@ -241,23 +250,28 @@ impl Metrics {
         self.text_with(&Registry::default())
     }
 
-    /// Like [`Self::text`], but also includes the scrape-time metrics in `page`.
-    pub(crate) fn text_with(&self, page: &Registry) -> Result<Vec<u8>, MetricsError> {
+    /// Like [`Self::text`], but also includes the scrape-time metrics in `scrape_registry`.
+    pub(crate) fn text_with(&self, scrape_registry: &Registry) -> Result<Vec<u8>, MetricsError> {
         let certificates = self.certificates();
-        page.show_each(
+        scrape_registry.show_each(
             "packetboat_certificate_expiry_seconds",
             "Time until the certificate in use expires; negative once expired.",
             "file",
-            certificates.iter().filter_map(|it| Some((&*it.file, it.expiry_seconds? as f64))),
+            certificates.iter().filter_map(|certificate| {
+                let seconds = certificate.expiry_seconds?;
+                Some((&*certificate.file, seconds as f64))
+            }),
         )?;
-        page.show_each(
+        scrape_registry.show_each(
             "packetboat_certificate_stale",
             "1 if the file has changed but cannot be loaded because the certificate, key and chain do not match.",
             "file",
-            certificates.iter().map(|it| (&*it.file, f64::from(it.is_stale))),
+            certificates.iter().map(|certificate| (&*certificate.file, f64::from(certificate.is_stale))),
         )?;
-        let mut families = [self.registry.0.gather(), page.0.gather()].concat();
-        families.sort_by(|one, other| one.name().cmp(other.name()));
+
+        let mut families = [self.registry.0.gather(), scrape_registry.0.gather()].concat();
+        families.sort_by(|a, b| a.name().cmp(b.name()));
+
         let mut text = Vec::new();
         TextEncoder::new().encode(&families, &mut text)?;
         Ok(text)
@@ -269,9 +283,11 @@ impl CommitObserver for Metrics {
         self.commit_seconds.observe(seconds);
     }
 
-    fn accepted(&self, lines: &[u32; Input::ALL.len()]) {
-        for (input, &lines) in Input::ALL.iter().zip(lines).filter(|(_, lines)| **lines > 0) {
-            self.accepted.with_label_values(&[input.as_str()]).inc_by(lines.into());
+    fn accepted(&self, lines_by_input: &[u32; Input::ALL.len()]) {
+        for (input, &lines) in Input::ALL.iter().zip(lines_by_input) {
+            if lines > 0 {
+                self.accepted.with_label_values(&[input.as_str()]).inc_by(lines.into());
+            }
         }
     }
 

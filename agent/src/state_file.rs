@@ -14,23 +14,37 @@ pub(crate) async fn replace(path: &Path, content: Vec<u8>) -> io::Result<()> {
 /// Like [`replace`], for content that is generated part by part.
 pub(crate) async fn replace_in_parts(
     path: &Path,
-    mut parts: impl Iterator<Item = Vec<u8>> + Send + 'static,
+    parts: impl Iterator<Item = Vec<u8>> + Send + 'static,
 ) -> io::Result<()> {
     on_blocking_thread(path, move |path| {
-        let new = path.with_extension("new");
-        let mut file = File::create(&new)?;
-        let replaced = parts
-            .try_for_each(|part| file.write_all(&part))
-            .and_then(|()| fsync(&file))
-            .and_then(|()| fs::rename(&new, path));
-        replaced.inspect_err(|_| drop(fs::remove_file(&new)))
+        let temp_path = path.with_extension("new");
+        let mut file = File::create(&temp_path)?;
+
+        let write_and_rename = || {
+            for part in parts {
+                file.write_all(&part)?;
+            }
+            fsync(&file)?;
+            fs::rename(&temp_path, path)
+        };
+
+        let result = write_and_rename();
+        if result.is_err() {
+            // The cleanup is best effort. The caller needs the original error.
+            drop(fs::remove_file(&temp_path));
+        }
+        result
     })
     .await
 }
 
 /// Makes the latest replacement or removal of `path` survive a power failure.
 pub(crate) async fn sync_directory_of(path: &Path) -> io::Result<()> {
-    on_blocking_thread(path, |path| fsync(&File::open(path.with_file_name("."))?)).await
+    on_blocking_thread(path, |path| {
+        let directory = File::open(path.with_file_name("."))?;
+        fsync(&directory)
+    })
+    .await
 }
 
 /// Runs `work` on the file at `path`.

@@ -9,6 +9,7 @@ use prometheus::{Gauge, GaugeVec, Histogram, HistogramVec, IntCounter, IntCounte
 
 use super::{AGE_BUCKETS, MetricsError, Registry, SECONDS_BUCKETS};
 
+/// The metric families for all links of a node.
 #[derive(Debug)]
 pub(super) struct LinkMetrics {
     forwarded: IntCounterVec,
@@ -22,63 +23,81 @@ pub(super) struct LinkMetrics {
 
 /// Counts the parts of remote write requests that cannot be written as lines.
 #[derive(Debug, Clone)]
-pub(super) struct LeftOutCounters([IntCounter; 4]);
+pub(super) struct LeftOutCounters {
+    histograms: IntCounter,
+    exemplars: IntCounter,
+    metadata: IntCounter,
+    long_samples: IntCounter,
+}
 
 impl LeftOutCounters {
-    fn new(make: &Registry) -> Result<Self, MetricsError> {
-        let counters = make.counters(
+    fn new(registry: &Registry) -> Result<Self, MetricsError> {
+        let counters = registry.counters(
             "packetboat_remote_write_left_out_total",
             "Parts of remote write requests skipped because the next hop accepts only lines, by kind: histogram, \
              exemplar, metadata or long_sample.",
             &["kind"],
         )?;
-        Ok(Self(
-            ["histogram", "exemplar", "metadata", "long_sample"]
-                .map(|kind| counters.with_label_values(&[kind])),
-        ))
+
+        Ok(Self {
+            histograms: counters.with_label_values(&["histogram"]),
+            exemplars: counters.with_label_values(&["exemplar"]),
+            metadata: counters.with_label_values(&["metadata"]),
+            long_samples: counters.with_label_values(&["long_sample"]),
+        })
     }
 
-    pub(super) fn add(&self, LeftOut { histograms, exemplars, metadata, long_samples }: LeftOut) {
-        let counts = self.0.iter().zip([histograms, exemplars, metadata, long_samples]);
-        counts.filter(|(_, more)| *more > 0).for_each(|(counter, more)| counter.inc_by(more));
+    pub(super) fn add(&self, counts: LeftOut) {
+        let LeftOut { histograms, exemplars, metadata, long_samples } = counts;
+        let increments = [
+            (&self.histograms, histograms),
+            (&self.exemplars, exemplars),
+            (&self.metadata, metadata),
+            (&self.long_samples, long_samples),
+        ];
+        for (counter, count) in increments {
+            if count > 0 {
+                counter.inc_by(count);
+            }
+        }
     }
 }
 
 impl LinkMetrics {
-    pub(super) fn new(make: &Registry) -> Result<Self, MetricsError> {
-        let to = &["to"];
+    pub(super) fn new(registry: &Registry) -> Result<Self, MetricsError> {
+        let labels = &["to"];
         Ok(Self {
-            forwarded: make.counters(
+            forwarded: registry.counters(
                 "packetboat_forwarded_metrics_total",
                 "Metrics that the next hop confirmed.",
-                to,
+                labels,
             )?,
-            delivered: make.counters(
+            delivered: registry.counters(
                 "packetboat_delivered_metrics_total",
                 "Metrics that the database confirmed.",
-                to,
+                labels,
             )?,
-            up: make.gauges(
+            up: registry.gauges(
                 "packetboat_link_up",
                 "Whether the link is up: 0 while it is down, refused, stalled or paused.",
-                to,
+                labels,
             )?,
-            reconnects: make.counters(
+            reconnects: registry.counters(
                 "packetboat_link_reconnects_total",
                 "Reconnects after the link lost its connection.",
-                to,
+                labels,
             )?,
-            confirm_seconds: make.histograms(
+            confirm_seconds: registry.histograms(
                 "packetboat_confirm_seconds",
                 "Time from sending a batch to its receipt.",
                 &SECONDS_BUCKETS,
             )?,
-            delivery_age_seconds: make.histograms(
+            delivery_age_seconds: registry.histograms(
                 "packetboat_delivery_age_seconds",
                 "Time from accepting a batch's first metric to the batch's confirmation.",
                 &AGE_BUCKETS,
             )?,
-            left_out: LeftOutCounters::new(make)?,
+            left_out: LeftOutCounters::new(registry)?,
         })
     }
 
@@ -86,26 +105,26 @@ impl LinkMetrics {
     /// `consumer`, else as forwarded.
     pub(super) fn observer(&self, to: &str, kind: &str) -> Arc<dyn LinkObserver> {
         let confirmed = if kind == "consumer" { &self.delivered } else { &self.forwarded };
-        let to = &[to];
+        let labels = &[to];
         Arc::new(OneLink {
-            confirmed: confirmed.with_label_values(to),
-            up: self.up.with_label_values(to),
-            reconnects: self.reconnects.with_label_values(to),
-            confirm_seconds: self.confirm_seconds.with_label_values(to),
-            delivery_age_seconds: self.delivery_age_seconds.with_label_values(to),
+            confirmed: confirmed.with_label_values(labels),
+            up: self.up.with_label_values(labels),
+            reconnects: self.reconnects.with_label_values(labels),
+            confirm_seconds: self.confirm_seconds.with_label_values(labels),
+            delivery_age_seconds: self.delivery_age_seconds.with_label_values(labels),
             left_out: self.left_out.clone(),
         })
     }
 
     /// Removes all series of the link `to`. Some of them may not exist.
     pub(super) fn forget(&self, to: &str) {
-        let to = &[to];
+        let labels = &[to];
         for counters in [&self.forwarded, &self.delivered, &self.reconnects] {
-            drop(counters.remove_label_values(to));
+            drop(counters.remove_label_values(labels));
         }
-        drop(self.up.remove_label_values(to));
+        drop(self.up.remove_label_values(labels));
         for histograms in [&self.confirm_seconds, &self.delivery_age_seconds] {
-            drop(histograms.remove_label_values(to));
+            drop(histograms.remove_label_values(labels));
         }
     }
 }
@@ -121,12 +140,12 @@ struct OneLink {
 }
 
 impl LinkObserver for OneLink {
-    fn link_up(&self, up: bool) {
-        self.up.set(f64::from(up));
+    fn link_up(&self, is_up: bool) {
+        self.up.set(f64::from(is_up));
     }
 
-    fn left_out(&self, left_out: LeftOut) {
-        self.left_out.add(left_out);
+    fn left_out(&self, counts: LeftOut) {
+        self.left_out.add(counts);
     }
 
     fn reconnected(&self) {

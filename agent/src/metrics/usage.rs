@@ -52,25 +52,31 @@ impl ProcessUsage {
     }
 
     /// Updates the metrics. A metric that cannot be read keeps its last value.
-    fn read(&self) -> Option<()> {
-        if let Some(open) = open_fds() {
-            self.open_fds.set(count(open));
+    fn read(&self) {
+        if let Some(fd_count) = open_fds() {
+            self.open_fds.set(count(fd_count));
         }
-        if let Some(most) = getrlimit(Resource::Nofile).current {
-            self.max_fds.set(count(most));
+        if let Some(fd_limit) = getrlimit(Resource::Nofile).current {
+            self.max_fds.set(count(fd_limit));
         }
-        let stat = Stat::parse(&fs::read_to_string("/proc/self/stat").ok()?)?;
-        let ticks = rustix::param::clock_ticks_per_second();
-        self.cpu_seconds.inc_by((stat.cpu_ticks / ticks).saturating_sub(self.cpu_seconds.get()));
+
+        let Ok(text) = fs::read_to_string("/proc/self/stat") else { return };
+        let Some(stat) = Stat::parse(&text) else { return };
+
+        // A counter cannot be set, so add the difference.
+        let ticks_per_second = rustix::param::clock_ticks_per_second();
+        let cpu_seconds = stat.cpu_ticks / ticks_per_second;
+        self.cpu_seconds.inc_by(cpu_seconds.saturating_sub(self.cpu_seconds.get()));
+
         self.virtual_bytes.set(count(stat.virtual_bytes));
         self.resident_bytes.set(count(stat.resident_pages * rustix::param::page_size() as u64));
         self.threads.set(count(stat.threads));
+
         if self.start_time.get() == 0 {
             // `/proc/stat` contains the boot time, but systemd hides that file from units.
-            let boot = clock_gettime(ClockId::Realtime).tv_sec - clock_gettime(ClockId::Boottime).tv_sec;
-            self.start_time.set(boot + count(stat.start_ticks / ticks));
+            let boot_time = clock_gettime(ClockId::Realtime).tv_sec - clock_gettime(ClockId::Boottime).tv_sec;
+            self.start_time.set(boot_time + count(stat.start_ticks / ticks_per_second));
         }
-        Some(())
     }
 }
 
@@ -80,7 +86,7 @@ impl Collector for ProcessUsage {
     }
 
     fn collect(&self) -> Vec<MetricFamily> {
-        let _ = self.read();
+        self.read();
         self.all().into_iter().flat_map(Collector::collect).collect()
     }
 }
@@ -89,11 +95,15 @@ impl Collector for ProcessUsage {
 /// if the process is out of file descriptors.
 fn open_fds() -> Option<u64> {
     const DIRECTORY: &str = "/proc/self/fd";
-    match fs::metadata(DIRECTORY).ok()?.len() {
-        // One entry is the descriptor used for the listing itself.
-        0 => Some(fs::read_dir(DIRECTORY).ok()?.count().saturating_sub(1) as u64),
-        open => Some(open),
+
+    let directory_size = fs::metadata(DIRECTORY).ok()?.len();
+    if directory_size > 0 {
+        return Some(directory_size);
     }
+
+    // One entry is the descriptor used for the listing itself.
+    let entries = fs::read_dir(DIRECTORY).ok()?.count();
+    Some(entries.saturating_sub(1) as u64)
 }
 
 fn count(number: impl TryInto<i64>) -> i64 {
@@ -114,8 +124,10 @@ struct Stat {
 impl Stat {
     fn parse(text: &str) -> Option<Self> {
         // The name of the program may contain spaces and brackets. Field 3 follows it.
-        let fields: Vec<&str> = text.rsplit_once(')')?.1.split_ascii_whitespace().collect();
+        let (_, after_name) = text.rsplit_once(')')?;
+        let fields: Vec<&str> = after_name.split_ascii_whitespace().collect();
         let field = |number: usize| fields.get(number - 3)?.parse::<u64>().ok();
+
         Some(Self {
             cpu_ticks: field(14)? + field(15)?,
             threads: field(20)?,
@@ -140,6 +152,7 @@ mod tests {
             virtual_bytes: 8_192_000,
             resident_pages: 300,
         };
+
         assert_eq!(Stat::parse(text), Some(expected));
         assert_eq!(Stat::parse("7 (a) S 1"), None);
     }
@@ -148,9 +161,10 @@ mod tests {
     fn a_process_sees_its_own_use() {
         let usage = ProcessUsage::new().unwrap();
         assert_eq!(usage.collect().len(), 7);
-        let read =
+
+        let gauges =
             [&usage.open_fds, &usage.max_fds, &usage.virtual_bytes, &usage.resident_bytes, &usage.threads];
-        assert!(read.iter().all(|gauge| gauge.get() > 0), "{usage:?}");
+        assert!(gauges.iter().all(|gauge| gauge.get() > 0), "{usage:?}");
         assert!(usage.max_fds.get() >= usage.open_fds.get(), "{usage:?}");
         assert!(usage.start_time.get() > 0, "{usage:?}");
     }

@@ -38,14 +38,19 @@ impl Problem {
     }
 
     /// Sets the start time.
-    pub(crate) fn since(self, began: impl Into<Option<Wall>>) -> Self {
-        Self { since_ms: began.into(), ..self }
+    pub(crate) fn since(self, start: impl Into<Option<Wall>>) -> Self {
+        Self { since_ms: start.into(), ..self }
     }
 
-    /// Returns a copy with each text truncated to `chars_max` characters.
-    pub(crate) fn cut(&self, chars_max: usize) -> Self {
-        let subject = cut(&self.subject.to_string(), chars_max).as_str().into();
-        Self { subject, text: cut(&self.text, chars_max), remedy: cut(&self.remedy, chars_max), ..*self }
+    /// Sets the timing of the impact.
+    fn with_phase(self, phase: Tense) -> Self {
+        Self { tense: phase, ..self }
+    }
+
+    /// Returns a copy with each text truncated to `max_chars` characters.
+    pub(crate) fn cut(&self, max_chars: usize) -> Self {
+        let subject = cut(&self.subject.to_string(), max_chars).as_str().into();
+        Self { subject, text: cut(&self.text, max_chars), remedy: cut(&self.remedy, max_chars), ..*self }
     }
 
     /// The sort key: worst first, then newest first.
@@ -74,9 +79,12 @@ pub(crate) fn find(status: &Status) -> Vec<Problem> {
     problems.extend(producers::all(status));
     problems.extend(sites::unverified(status));
     problems.extend(sites::duplicate_agents(status));
+
+    // These two come last, because they depend on the problems above.
     let late_sites = sites::late(status, &problems);
     problems.extend(late_sites);
     certificates::add(status, &mut problems);
+
     // Problems of the same rank keep the order above.
     problems.sort_by_key(Problem::rank);
     problems
@@ -94,10 +102,10 @@ fn age(status: &Status, since: Wall) -> Rounded {
 
 /// Names the first few of `names`, and counts the others.
 fn some_of<'a>(mut names: impl Iterator<Item = &'a str>) -> String {
-    let named = names.by_ref().take(NAMED_MAX).collect::<Vec<_>>().join(", ");
+    let first_names = names.by_ref().take(NAMED_MAX).collect::<Vec<_>>().join(", ");
     match names.count() {
-        0 => named,
-        more => format!("{named} and {more} more"),
+        0 => first_names,
+        more => format!("{first_names} and {more} more"),
     }
 }
 

@@ -12,38 +12,43 @@ use crate::status::next_hop::NextHopCertificate;
 use crate::status::{LinkShown, Status};
 
 const DAY_SECONDS: i64 = 24 * 3600;
+const EXPIRY_CRITICAL_SECONDS: i64 = 2 * DAY_SECONDS;
 const WARNED_SECONDS: i64 = EXPIRY_WARNED.as_secs().cast_signed();
 
 /// Adds the certificate problems to `problems`.
 pub(super) fn add(status: &Status, problems: &mut Vec<Problem>) {
     for certificate in &status.certificates {
         let Some(mut problem) = expiring(certificate, status) else { continue };
+
         if certificate.has_expired() {
             let effects = take_effects(&certificate.file, status, problems);
             for Problem { subject, text, .. } in effects.iter().take(NAMED_MAX) {
                 problem.text += &format!("; {subject}: {text}");
             }
-            if let more @ 1.. = effects.len().saturating_sub(NAMED_MAX) {
+            if effects.len() > NAMED_MAX {
+                let more = effects.len() - NAMED_MAX;
                 problem.text += &format!("; {more} more affected");
             }
+
             problem.severity = Severity::Critical;
         }
         problems.push(problem);
     }
-    problems.extend(status.next_hop_certificates.iter().filter_map(|it| of_next_hop(it, status)));
+
+    for certificate in &status.next_hop_certificates {
+        problems.extend(of_next_hop(certificate, status));
+    }
 }
 
 /// Removes and returns the problems of links that present the certificate in `file`, and of nodes and clients that
 /// reject it.
 fn take_effects(file: &str, status: &Status, problems: &mut Vec<Problem>) -> Vec<Problem> {
     let is_rejected = status.troubled_clients.iter().any(|client| client.reason.contains(file));
-    let shows_it =
-        |link: &LinkShown| link.next_hops.iter().any(|it| it.certificate.as_deref() == Some(Path::new(file)));
+
     let is_effect = |problem: &mut Problem| match (&problem.subject, problem.tense) {
-        (Subject::Link(name), Tense::Present) => status
-            .links
-            .iter()
-            .any(|link| link.name == *name && link.state == LinkState::Down && shows_it(link)),
+        (Subject::Link(name), Tense::Present) => status.links.iter().any(|link| {
+            link.name == *name && link.state == LinkState::Down && presents_certificate(link, file)
+        }),
         (Subject::Client(_), _) => problem.remedy.contains(file),
         // Peer silence is critical, whereas clock skew is a warning.
         (Subject::Node(_), _) => is_rejected && problem.severity == Severity::Critical,
@@ -52,43 +57,56 @@ fn take_effects(file: &str, status: &Status, problems: &mut Vec<Problem>) -> Vec
     problems.extract_if(.., is_effect).collect()
 }
 
-fn expiring(certificate: &CertificateShown, status: &Status) -> Option<Problem> {
-    let tense = if certificate.has_expired() { Tense::Present } else { Tense::Future };
-    let problem = |severity, text, remedy| {
-        let subject = Subject::Other(format!("certificate {}", certificate.file));
-        Some(Problem { tense, ..Problem::new(severity, subject, text, remedy) })
-    };
-    if certificate.is_stale {
-        let remedy = format!("run `journalctl -u {} -g certificate` to see the error", status.unit);
-        return problem(Severity::Warning, "changed on disk but cannot be loaded".to_owned(), remedy);
-    }
-    let left = certificate.expiry_seconds?;
-    let severity = match () {
-        () if left < 2 * DAY_SECONDS => Severity::Critical,
-        () if left < WARNED_SECONDS => Severity::Warning,
-        () => return None,
-    };
-    problem(severity, expiry(left), "replace the certificate; no restart is needed".to_owned())
+fn presents_certificate(link: &LinkShown, file: &str) -> bool {
+    link.next_hops.iter().any(|next_hop| next_hop.certificate.as_deref() == Some(Path::new(file)))
 }
 
-fn of_next_hop(
-    NextHopCertificate { address, expiry_seconds }: &NextHopCertificate,
-    status: &Status,
-) -> Option<Problem> {
-    // A failing link already reports the expired certificate as its cause.
-    let fails = |link: &LinkShown| {
-        link.state.is_failing() && link.next_hops.iter().any(|it| it.addresses.contains(address))
+/// A certificate of this node that cannot be reloaded, expires soon, or has expired.
+fn expiring(certificate: &CertificateShown, status: &Status) -> Option<Problem> {
+    let subject = Subject::Other(format!("certificate {}", certificate.file));
+    let phase = if certificate.has_expired() { Tense::Present } else { Tense::Future };
+
+    if certificate.is_stale {
+        let text = "changed on disk but cannot be loaded".to_owned();
+        let remedy = format!("run `journalctl -u {} -g certificate` to see the error", status.unit);
+        return Some(Problem::new(Severity::Warning, subject, text, remedy).with_phase(phase));
+    }
+
+    let seconds_left = certificate.expiry_seconds?;
+    let severity = if seconds_left < EXPIRY_CRITICAL_SECONDS {
+        Severity::Critical
+    } else if seconds_left < WARNED_SECONDS {
+        Severity::Warning
+    } else {
+        return None;
     };
-    if *expiry_seconds >= WARNED_SECONDS || *expiry_seconds < 0 && status.links.iter().any(fails) {
+
+    let remedy = "replace the certificate; no restart is needed".to_owned();
+    Some(Problem::new(severity, subject, expiry(seconds_left), remedy).with_phase(phase))
+}
+
+fn of_next_hop(certificate: &NextHopCertificate, status: &Status) -> Option<Problem> {
+    let address = &certificate.address;
+    let seconds_left = certificate.expiry_seconds;
+    if seconds_left >= WARNED_SECONDS {
         return None;
     }
+
+    // A failing link already reports the expired certificate as its cause.
+    let has_failing_link = status
+        .links
+        .iter()
+        .filter(|link| link.state.is_failing())
+        .flat_map(|link| &link.next_hops)
+        .any(|next_hop| next_hop.addresses.contains(address));
+    if seconds_left < 0 && has_failing_link {
+        return None;
+    }
+
     let subject = Subject::Other(format!("certificate of {address}"));
     let remedy =
         "renew it on that host. Open connections keep working after it expires, but new ones fail".to_owned();
-    Some(Problem {
-        tense: Tense::Future,
-        ..Problem::new(Severity::Warning, subject, expiry(*expiry_seconds), remedy)
-    })
+    Some(Problem::new(Severity::Warning, subject, expiry(seconds_left), remedy).with_phase(Tense::Future))
 }
 
 fn expiry(seconds_left: i64) -> String {

@@ -9,7 +9,7 @@ use crate::status::next_hop::{NextHop, NextHopKind};
 const MAY_WANT_TLS: &str =
     "If the port expects TLS, the address in the topology must begin with `prometheus+https://`";
 
-/// The link endpoint that an error refers to.
+/// Gives advice about the link endpoint that an error refers to.
 pub(super) struct FarEnd {
     cause: FaultKind,
     next_hop: NextHop,
@@ -22,97 +22,111 @@ pub(super) struct FarEnd {
 }
 
 impl FarEnd {
-    /// Finds the endpoint of `link` that `fault` refers to. `node` is the name of this node.
-    pub(super) fn of(link: &LinkShown, fault: &LinkFault, node: &str) -> Self {
-        let ends =
-            || link.next_hops.iter().flat_map(|end| end.addresses.iter().map(move |address| (end, address)));
-        let endpoint = fault.endpoint.as_ref().map(ToString::to_string);
-        let named = ends().find(|(_, address)| Some(*address) == endpoint.as_ref());
-        // A consumer has two endpoints: its database and its source.
-        let is_source = |end: &NextHop| matches!(end.kind, NextHopKind::Broker | NextHopKind::Agent);
-        let source = || ends().find(|(end, _)| fault.is_of_source && is_source(end));
-        let found = named.or_else(source).or_else(|| ends().next());
-        let (next_hop, address) =
-            found.map(|(end, address)| (end.clone(), address.clone())).unwrap_or_default();
+    /// Finds the endpoint of `link` that `error` refers to. `node` is the name of this node.
+    pub(super) fn of(link: &LinkShown, error: &LinkFault, node: &str) -> Self {
+        let (next_hop, address) = match find_failed_endpoint(link, error) {
+            Some((next_hop, address)) => (next_hop.clone(), address.to_owned()),
+            None => (NextHop::default(), String::new()),
+        };
+
         let (host, port) = address.rsplit_once(':').unwrap_or((&address, ""));
         let host = host.trim_matches(['[', ']']).to_owned();
+
         // `nc` would not go through a proxy.
-        let probe = match next_hop.is_behind_proxy {
-            true => format!("`packetboat topology check --node {node}`"),
-            false => format!("`nc -vz {host} {port}`"),
+        let probe = if next_hop.is_behind_proxy {
+            format!("`packetboat topology check --node {node}`")
+        } else {
+            format!("`nc -vz {host} {port}`")
         };
-        Self { cause: fault.kind, next_hop, host, port: port.to_owned(), probe, address }
+
+        Self { cause: error.kind, next_hop, host, port: port.to_owned(), probe, address }
     }
 
     /// Advice for a disconnected link. It follows the link's error, which usually explains the cause.
     pub(super) fn when_down(&self) -> String {
         let Self { cause, next_hop, host, port, probe, .. } = self;
-        let files = "The link rereads its files on every attempt; no restart is needed";
-        match (*cause, &next_hop.passcode_file) {
-            (FaultKind::Broker(fault), _) => self.when_broker_refuses(fault),
-            (FaultKind::Database(_), _) => self.when_database_answers(),
-            (FaultKind::Login, Some(file)) => {
-                let file = file.display();
-                let there = match next_hop.kind {
-                    NextHopKind::Agent => format!(". If the passcode is correct, run `packetboat status` on {host}"),
-                    _ => String::new(),
-                };
-                format!("Write the current passcode for {host} to {file}; no restart is needed{there}")
-            }
-            (FaultKind::Login, None) => {
-                format!("If {host} requires a login, set `login` and `passcode_file`. A client certificate needs a \
-                 matching user there")
-            }
-            (FaultKind::Drained, _) => {
+        let reread_advice = "The link rereads its files on every attempt; no restart is needed";
+
+        match *cause {
+            FaultKind::Broker(error) => self.when_broker_refuses(error),
+            FaultKind::Database(_) => self.when_database_answers(),
+            FaultKind::Login => self.advice_for_login_error(),
+            FaultKind::Drained => {
                 format!("Point this link at another next hop, or run `packetboat drain --cancel` on {host}")
             }
-            (FaultKind::Proxy, _) => "The link retries automatically".to_owned(),
-            (FaultKind::Credentials, _) => files.to_owned(),
+            FaultKind::Proxy => "The link retries automatically".to_owned(),
+            FaultKind::Credentials => reread_advice.to_owned(),
             // With TLS 1.3, a server rejects the client certificate only after the handshake.
-            (FaultKind::HungUp, _) if next_hop.has_tls => files.to_owned(),
-            (FaultKind::HungUp, _) if next_hop.kind == NextHopKind::Prometheus => {
+            FaultKind::HungUp if next_hop.has_tls => reread_advice.to_owned(),
+            FaultKind::HungUp if next_hop.kind == NextHopKind::Prometheus => {
                 format!("Is the database running on {host}? Try {probe}. {MAY_WANT_TLS}")
             }
-            (FaultKind::SpoolFull, _) => {
-                "Metrics stay queued at the source until this node's spool has free space. The source itself is fine".to_owned()
-            }
-            (FaultKind::WrongPath, _) => "Correct the address in the topology".to_owned(),
-            (FaultKind::NoQueue, _) => {
-                "Create the queue on the broker, or replace `/amq/queue/` with `/queue/` in the topology so that \
-                 RabbitMQ creates it"
+            FaultKind::SpoolFull => {
+                "Metrics stay queued at the source until this node's spool has free space. The source itself \
+                 is fine"
                     .to_owned()
             }
-            (FaultKind::WrongPort, _) => format!("Check that {port} is the STOMP port; the default is 61613"),
-            (FaultKind::Name, _) => format!("Check name resolution with `getent hosts {host}`"),
-            (FaultKind::Silent | FaultKind::Unreachable, _) => {
+            FaultKind::WrongPath => "Correct the address in the topology".to_owned(),
+            FaultKind::NoQueue => {
+                "Create the queue on the broker, or replace `/amq/queue/` with `/queue/` in the topology so \
+                 that RabbitMQ creates it"
+                    .to_owned()
+            }
+            FaultKind::WrongPort => format!("Check that {port} is the STOMP port; the default is 61613"),
+            FaultKind::Name => format!("Check name resolution with `getent hosts {host}`"),
+            FaultKind::Silent | FaultKind::Unreachable => {
                 format!("The network or a firewall is dropping packets: try {probe}")
             }
-            (FaultKind::HungUp | FaultKind::Other, _) => match next_hop.kind {
+            FaultKind::HungUp | FaultKind::Other => match next_hop.kind {
                 NextHopKind::Agent => {
                     format!("Is the agent running? On {host}: `systemctl status packetboat@{}`", self.name())
                 }
                 NextHopKind::Broker => format!("Is the broker running on {host}? Try {probe}"),
-                NextHopKind::Graphite => format!("Is carbon running? On {host}: `systemctl status carbon-cache`"),
+                NextHopKind::Graphite => {
+                    format!("Is carbon running? On {host}: `systemctl status carbon-cache`")
+                }
                 NextHopKind::Prometheus => format!("Is the database running on {host}? Try {probe}"),
             },
         }
     }
 
+    fn advice_for_login_error(&self) -> String {
+        let host = &self.host;
+        let Some(file) = &self.next_hop.passcode_file else {
+            return format!(
+                "If {host} requires a login, set `login` and `passcode_file`. A client certificate needs a \
+                 matching user there"
+            );
+        };
+
+        let file = file.display();
+        let mut advice = format!("Write the current passcode for {host} to {file}; no restart is needed");
+        if self.next_hop.kind == NextHopKind::Agent {
+            advice += &format!(". If the passcode is correct, run `packetboat status` on {host}");
+        }
+        advice
+    }
+
     /// The agent's name. Each agent in a failover list has exactly one address.
     fn name(&self) -> &str {
         let NextHop { name, addresses, .. } = &self.next_hop;
-        let place = addresses.iter().position(|known| *known == self.address);
-        place.and_then(|place| name.split(',').nth(place)).unwrap_or(name)
+        match addresses.iter().position(|address| *address == self.address) {
+            Some(index) => name.split(',').nth(index).unwrap_or(name),
+            None => name,
+        }
     }
 
     /// Advice for a next hop that receives batches but confirms none. With several addresses, any of them may be the
     /// cause.
     pub(super) fn when_stalled(&self) -> String {
-        let (which, host, probe) = match &*self.next_hop.addresses {
-            all @ [_, _, ..] => (format!("one of {}", all.join(", ")), "its host", String::new()),
-            _ => (self.address.clone(), &*self.host, format!(": try {}", self.probe)),
-        };
-        let what = match self.next_hop.kind {
+        let addresses = &self.next_hop.addresses;
+        let is_ambiguous = addresses.len() > 1;
+        let endpoint =
+            if is_ambiguous { format!("one of {}", addresses.join(", ")) } else { self.address.clone() };
+        let host = if is_ambiguous { "its host" } else { &self.host };
+        let probe = if is_ambiguous { String::new() } else { format!(": try {}", self.probe) };
+
+        let advice = match self.next_hop.kind {
             NextHopKind::Agent => {
                 format!("The agent may be hung or its spool full: on {host}, run `packetboat status`")
             }
@@ -126,8 +140,9 @@ impl FarEnd {
             ),
             NextHopKind::Prometheus => format!("The database on {host} may be hung: check its log and disk"),
         };
+
         format!(
-            "{which} is not confirming the metrics sent to it. {what}. Otherwise, the network is dropping \
+            "{endpoint} is not confirming the metrics sent to it. {advice}. Otherwise, the network is dropping \
              packets{probe}"
         )
     }
@@ -154,7 +169,7 @@ impl FarEnd {
         match (self.next_hop.kind, self.cause) {
             (_, FaultKind::Drained | FaultKind::NoQueue) => self.when_down(),
             (NextHopKind::Agent, _) => format!("On {host}, run `packetboat status`"),
-            (NextHopKind::Broker, FaultKind::Broker(fault)) => self.when_broker_refuses(fault),
+            (NextHopKind::Broker, FaultKind::Broker(error)) => self.when_broker_refuses(error),
             (NextHopKind::Broker, _) => format!(
                 "The queue may be full because nothing is consuming it: on {host}, run `rabbitmqctl list_queues \
                  name messages consumers`"
@@ -171,7 +186,7 @@ impl FarEnd {
 
     /// Advice for an error response from a database, or from a proxy in front of it.
     fn when_database_answers(&self) -> String {
-        String::from(match self.cause {
+        let advice = match self.cause {
             FaultKind::Database(301 | 302 | 307 | 308) => {
                 "The address has moved: correct it in the topology. It may have to begin with `prometheus+https://`"
             }
@@ -182,13 +197,14 @@ impl FarEnd {
                  and any proxy"
             }
             _ => "Check the logs of the database and any proxy in front of it",
-        })
+        };
+        advice.to_owned()
     }
 
     /// Advice for a broker that rejects metrics or a subscription.
-    fn when_broker_refuses(&self, fault: BrokerFault) -> String {
+    fn when_broker_refuses(&self, error: BrokerFault) -> String {
         let host = &self.host;
-        match fault {
+        match error {
             BrokerFault::NoPermission => {
                 format!("On {host}, grant the link's user this permission in the `security-setting` of broker.xml")
             }
@@ -233,4 +249,30 @@ impl FarEnd {
             _ => format!("the bottleneck is {host}, the network, or the link's `max_rate`"),
         }
     }
+}
+
+/// The next hop and address that `error` most likely refers to. `None` if the link has no addresses.
+fn find_failed_endpoint<'a>(link: &'a LinkShown, error: &LinkFault) -> Option<(&'a NextHop, &'a str)> {
+    let mut endpoints = Vec::new();
+    for next_hop in &link.next_hops {
+        for address in &next_hop.addresses {
+            endpoints.push((next_hop, address.as_str()));
+        }
+    }
+
+    if let Some(failed_address) = error.endpoint.as_ref().map(ToString::to_string)
+        && let Some(&endpoint) = endpoints.iter().find(|(_, address)| *address == failed_address)
+    {
+        return Some(endpoint);
+    }
+
+    // A consumer has two endpoints: its database and its source.
+    let is_source = |next_hop: &NextHop| matches!(next_hop.kind, NextHopKind::Broker | NextHopKind::Agent);
+    if error.is_of_source
+        && let Some(&endpoint) = endpoints.iter().find(|(next_hop, _)| is_source(next_hop))
+    {
+        return Some(endpoint);
+    }
+
+    endpoints.first().copied()
 }

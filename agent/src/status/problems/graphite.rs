@@ -21,7 +21,9 @@ pub(super) fn all(status: &Status) -> Vec<Problem> {
     let mut problems: Vec<Problem> = Vec::new();
     for problem in status.database_restarts.iter().filter_map(|entry| restart(status, entry)) {
         // `packetboat outages` lists the earlier restarts.
-        if !problems.iter().any(|newer| newer.subject == problem.subject && newer.tense == problem.tense) {
+        let is_superseded =
+            problems.iter().any(|newer| newer.subject == problem.subject && newer.tense == problem.tense);
+        if !is_superseded {
             problems.push(problem);
         }
     }
@@ -29,12 +31,16 @@ pub(super) fn all(status: &Status) -> Vec<Problem> {
     // A carbon that is down writes no counters, and the link already reports it.
     let is_down = status.links.iter().all(|link| link.state.is_failing());
     for counters in &status.carbon {
-        // The counts of the earliest drops may be in the gap.
         let gap = counters.gap.filter(|gap| has_delivered_during(status, *gap));
-        let gap_from = gap.map_or(Wall::MAX, |gap| gap.first_ms - CACHED_FOR);
         for entry in &counters.drops {
-            problems.push(drops(status, entry, entry.first_ms.min(gap_from)));
+            // The counts of the earliest drops may be in the gap.
+            let replay_from = match gap {
+                Some(gap) => entry.first_ms.min(gap.first_ms - CACHED_FOR),
+                None => entry.first_ms,
+            };
+            problems.push(drops(status, entry, replay_from));
         }
+
         if let Some(gap) = gap
             && counters.drops.is_empty()
         {
@@ -59,12 +65,15 @@ fn restart(status: &Status, restart: &DatabaseRestart) -> Option<Problem> {
     );
     let deliveries =
         format!("the deliveries of {} UTC", range(restart.first_ms, restart.last_ms, &day(status.now_ms)));
-    let replay = status.replays.iter().find(|replay| Some(replay.id) == restart.replay);
 
-    match restart.state {
+    let problem = match restart.state {
         RestartState::Waiting => {
             let is_down =
                 status.links.iter().any(|link| link.name == restart.link && link.state.is_failing());
+            if is_down {
+                return None;
+            }
+
             let is_looping = restart.last_ms > restart.detected_ms + CRASH_LOOP_AFTER;
             let (severity, remedy) = if is_looping {
                 (
@@ -74,63 +83,72 @@ fn restart(status: &Status, restart: &DatabaseRestart) -> Option<Problem> {
             } else {
                 (Severity::Info, "no action is needed")
             };
+
             let text = format!("{cause}; {deliveries} are replayed once it stays up");
-            (!is_down)
-                .then(|| Problem::new(severity, subject, text, remedy.to_owned()).since(restart.detected_ms))
+            Problem::new(severity, subject, text, remedy.to_owned())
         }
         RestartState::Replaying => {
-            let pending = replay?.sources.iter().filter(|source| source.state.is_pending());
-            let text = format!(
-                "{cause}; replaying {deliveries} from {}",
-                some_of(pending.map(|source| &*source.agent))
-            );
-            let (severity, remedy) = if status.now_ms.since(replay?.started_ms) >= REPLAY_OVERDUE {
+            let replay = status.replays.iter().find(|replay| Some(replay.id) == restart.replay)?;
+            let pending_agents = replay
+                .sources
+                .iter()
+                .filter(|source| source.state.is_pending())
+                .map(|source| source.agent.as_str());
+            let text = format!("{cause}; replaying {deliveries} from {}", some_of(pending_agents));
+
+            let is_overdue = status.now_ms.since(replay.started_ms) >= REPLAY_OVERDUE;
+            let (severity, remedy) = if is_overdue {
                 (Severity::Warning, "run `packetboat status` on these agents")
             } else {
                 (Severity::Info, "no action is needed")
             };
-            Some(Problem::new(severity, subject, text, remedy.to_owned()).since(restart.detected_ms))
+            Problem::new(severity, subject, text, remedy.to_owned())
         }
-        RestartState::Unverified
-            if restart.expects_replay && status.now_ms.since(restart.ended_ms?) < LOSS_SHOWN =>
-        {
+        RestartState::Unverified => {
+            let is_recent =
+                restart.ended_ms.is_some_and(|ended_at| status.now_ms.since(ended_at) < LOSS_SHOWN);
+            if !restart.expects_replay || !is_recent {
+                return None;
+            }
+
             let text = format!("{cause}; {deliveries} are unverified");
             let reason = foreign(restart.reason.as_deref().unwrap_or_default());
             let command = replay_command(status, restart.first_ms);
             let remedy = format!(
                 "{reason}. Check the graphs for that period. To resend what the spools still hold, run {command}"
             );
-            Some(Problem {
-                tense: Tense::Past,
-                ..Problem::new(Severity::Warning, subject, text, remedy).since(restart.detected_ms)
-            })
+            Problem::new(Severity::Warning, subject, text, remedy).with_phase(Tense::Past)
         }
-        RestartState::Unverified | RestartState::Replayed => None,
-    }
+        RestartState::Replayed => return None,
+    };
+
+    Some(problem.since(restart.detected_ms))
 }
 
 fn drops(status: &Status, drops: &CarbonDrops, replay_from: Wall) -> Problem {
-    let subject =
-        Subject::Other(format!("carbon {}", foreign(&some_of(drops.instances.iter().map(String::as_str)))));
+    let instances = some_of(drops.instances.iter().map(String::as_str));
+    let subject = Subject::Other(format!("carbon {}", foreign(&instances)));
     let remedy = format!("{}. Then run {}", drops.remedy, replay_command(status, replay_from));
 
     if status.now_ms.since(drops.last_ms) < STALE_AFTER {
         let text = format!("is dropping delivered metrics: {} is rising", drops.counter);
-        return Problem { tense: Tense::Losing, ..Problem::new(Severity::Critical, subject, text, remedy) };
+        return Problem::new(Severity::Critical, subject, text, remedy).with_phase(Tense::Losing);
     }
+
     let text = format!(
         "dropped delivered metrics until {} ago, according to {}",
         age(status, drops.last_ms),
         drops.counter
     );
-    Problem { tense: Tense::Past, ..Problem::new(Severity::Warning, subject, text, remedy) }
+    Problem::new(Severity::Warning, subject, text, remedy).with_phase(Tense::Past)
 }
 
 fn missing_counters(status: &Status, address: &str, error: &str) -> Problem {
     let text = "carbon's counters are not arriving, so it may be dropping metrics".to_owned();
     let remedy = format!(
-        "{}. Check 'graphite_web' in the topology, its CARBONLINK_HOSTS, that carbon can write to LOCAL_DATA_DIR, and carbon's \
-         MAX_CREATES_PER_MINUTE and CARBON_METRIC_INTERVAL. If the graphs have a gap, run `packetboat replay --dir {} --from 3h`",
+        "{}. Check 'graphite_web' in the topology, its CARBONLINK_HOSTS, that carbon can write to \
+         LOCAL_DATA_DIR, and carbon's MAX_CREATES_PER_MINUTE and CARBON_METRIC_INTERVAL. If the graphs have \
+         a gap, run `packetboat replay --dir {} --from 3h`",
         foreign(error),
         ShellWord::path(&status.spool_dir)
     );
@@ -139,12 +157,14 @@ fn missing_counters(status: &Status, address: &str, error: &str) -> Problem {
 
 /// Whether `gap` is too long to be explained by the outages of the links.
 fn has_delivered_during(status: &Status, gap: CounterGap) -> bool {
-    let mut down_for = Duration::ZERO;
-    for outage in status.outages.iter().map(|shown| &shown.outage).filter(|outage| outage.state == "down") {
+    let mut downtime = Duration::ZERO;
+    for outage in status.outages.iter().map(|view| &view.outage).filter(|outage| outage.state == "down") {
+        let start = outage.began_ms.max(gap.first_ms);
         let end = outage.ended_ms.unwrap_or(status.now_ms).min(gap.last_ms);
-        down_for += end.since(outage.began_ms.max(gap.first_ms));
+        downtime += end.since(start);
     }
-    gap.last_ms.since(gap.first_ms) >= down_for + STALE_AFTER
+
+    gap.last_ms.since(gap.first_ms) >= downtime + STALE_AFTER
 }
 
 fn past_gap(status: &Status, address: &str, gap: CounterGap) -> Problem {
@@ -155,7 +175,7 @@ fn past_gap(status: &Status, address: &str, gap: CounterGap) -> Problem {
     let remedy =
         format!("if the graphs have a gap, run {}", replay_command(status, gap.first_ms - CACHED_FOR));
     let subject = Subject::Other(format!("graphite-web {address}"));
-    Problem { tense: Tense::Past, ..Problem::new(Severity::Warning, subject, text, remedy) }
+    Problem::new(Severity::Warning, subject, text, remedy).with_phase(Tense::Past)
 }
 
 fn replay_command(status: &Status, from: Wall) -> String {

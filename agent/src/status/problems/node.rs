@@ -5,7 +5,6 @@ use std::time::Duration;
 use forwarder::{LinkState, Offset, Rounded};
 
 use super::{Problem, Severity, Subject, age, foreign, metrics, some_of};
-use crate::peers::clocks::ClockShown;
 use crate::status::Status;
 
 /// Clocks that differ by less than this count as synchronized.
@@ -15,38 +14,58 @@ const SET_CLOCK: &str = "run `timedatectl`, and turn on NTP with `timedatectl se
 /// Peers that have stopped sending. If this node collects from the peer and cannot reach it, the link reports that
 /// instead.
 pub(super) fn silent_neighbours(status: &Status) -> Vec<Problem> {
-    let is_unreached = |name: &str| {
-        let mut links = status.links.iter().filter(|link| link.state != LinkState::Up);
-        links.any(|link| link.next_hops.iter().any(|next_hop| next_hop.name == name))
-    };
     let mut problems = Vec::new();
-    for node in &status.neighbours {
-        let Some(since) = node.silent_since_ms.filter(|_| !is_unreached(&node.name)) else { continue };
-        let waited = node.backlog_metrics.map(|lines| format!("; last reported backlog: {}", metrics(lines)));
-        let subject = Subject::Node(node.name.clone());
-        let text = format!("has sent nothing for {}{}", age(status, since), waited.unwrap_or_default());
+    for peer in &status.neighbours {
+        let Some(since) = peer.silent_since_ms else { continue };
+        if has_inactive_link_to(status, &peer.name) {
+            continue;
+        }
+
+        let mut text = format!("has sent nothing for {}", age(status, since));
+        if let Some(lines) = peer.backlog_metrics {
+            text += &format!("; last reported backlog: {}", metrics(lines));
+        }
+
+        let subject = Subject::Node(peer.name.clone());
         let remedy =
-            format!("on its host, run `systemctl status packetboat@{}` and `packetboat status`", node.name);
+            format!("on its host, run `systemctl status packetboat@{}` and `packetboat status`", peer.name);
         problems.push(Problem::new(Severity::Critical, subject, text, remedy).since(since));
     }
     problems
 }
 
+/// Whether a link to `peer` is not up.
+fn has_inactive_link_to(status: &Status, peer: &str) -> bool {
+    status
+        .links
+        .iter()
+        .filter(|link| link.state != LinkState::Up)
+        .flat_map(|link| &link.next_hops)
+        .any(|next_hop| next_hop.name == peer)
+}
+
 /// Clock skew between this node and its peers. If all peers agree with each other, the local clock is blamed.
 pub(super) fn wrong_clocks(status: &Status) -> Vec<Problem> {
-    let (differing, agreeing): (Vec<_>, Vec<_>) = status.clocks.iter().partition(|clock| clock.differs());
-    if let ([first, _, ..], []) = (&*differing, &*agreeing)
-        && differing.iter().all(|clock| (clock.ahead_ms - first.ahead_ms).abs() < AGREE)
-    {
-        let others = some_of(differing.iter().map(|clock| &*clock.node));
-        return vec![wrong_clock(Offset::default() - first.ahead_ms, &foreign(&others))];
+    let skewed_clocks: Vec<_> = status.clocks.iter().filter(|clock| clock.differs()).collect();
+    let are_all_skewed = skewed_clocks.len() == status.clocks.len();
+
+    if are_all_skewed && skewed_clocks.len() > 1 {
+        let peer_offset = skewed_clocks[0].ahead_ms;
+        let peers_agree = skewed_clocks.iter().all(|clock| (clock.ahead_ms - peer_offset).abs() < AGREE);
+        if peers_agree {
+            let local_offset = Offset::default() - peer_offset;
+            let peers = some_of(skewed_clocks.iter().map(|clock| clock.node.as_str()));
+            return vec![wrong_clock(local_offset, &foreign(&peers))];
+        }
     }
-    let place = if agreeing.is_empty() { "Either clock may be off: on both hosts" } else { "On its host" };
-    let of_node = |clock: &ClockShown| {
+
+    let location = if are_all_skewed { "Either clock may be off: on both hosts" } else { "On its host" };
+    let mut problems = Vec::new();
+    for clock in skewed_clocks {
         let text = format!("its clock is {} this host's", ahead(clock.ahead_ms));
-        of_clock(Subject::Node(foreign(&clock.node)), text, place)
-    };
-    differing.into_iter().map(of_node).collect()
+        problems.push(of_clock(Subject::Node(foreign(&clock.node)), text, location));
+    }
+    problems
 }
 
 /// The problem of a host whose clock is `offset` ahead of `others`.
@@ -54,14 +73,15 @@ pub(crate) fn wrong_clock(offset: Offset, others: &str) -> Problem {
     of_clock(Subject::Clock, format!("this host is {} {others}", ahead(offset)), "On this host")
 }
 
-fn of_clock(subject: Subject, text: String, place: &str) -> Problem {
-    let remedy = format!("clock skew gives metrics incorrect timestamps. {place}, {SET_CLOCK}");
+fn of_clock(subject: Subject, text: String, location: &str) -> Problem {
+    let remedy = format!("clock skew gives metrics incorrect timestamps. {location}, {SET_CLOCK}");
     Problem::new(Severity::Warning, subject, text, remedy)
 }
 
 /// Formats a clock offset.
 pub(super) fn ahead(offset: Offset) -> String {
-    // Round, so that network latency does not turn 2h into 1h 59m.
+    // Round to ten seconds, so that network latency does not turn 2h into 1h 59m.
     let seconds = (offset.abs().as_secs() + 5) / 10 * 10;
-    format!("{} {}", Rounded(Duration::from_secs(seconds)), if offset.0 > 0 { "ahead of" } else { "behind" })
+    let direction = if offset.0 > 0 { "ahead of" } else { "behind" };
+    format!("{} {direction}", Rounded(Duration::from_secs(seconds)))
 }

@@ -33,13 +33,19 @@ fn check(status: Status, expected: &[&str]) {
         unit: "packetboat@edge".into(),
         ..status
     });
-    let line = |it: &Problem| format!("{:?} {}: {} | {}", it.severity, it.subject, it.text, it.remedy);
-    assert_eq!(problems.iter().map(line).collect::<Vec<_>>(), expected);
+
+    let lines: Vec<_> = problems
+        .iter()
+        .map(|Problem { severity, subject, text, remedy, .. }| {
+            format!("{severity:?} {subject}: {text} | {remedy}")
+        })
+        .collect();
+    assert_eq!(lines, expected);
 }
 
 /// A node whose link to `next_hop` has a backlog of 3,100,000 metrics, dating from when it entered `state`.
-fn with_link(state: &str, lasted_ms: i64, last_error: &str, next_hop: NextHop) -> Status {
-    let since_ms = Wall(NOW_MS - lasted_ms);
+fn with_link(state: &str, duration_ms: i64, last_error: &str, next_hop: NextHop) -> Status {
+    let since_ms = Wall(NOW_MS - duration_ms);
     let link = LinkShown {
         name: "eu".to_owned(),
         state: serde_json::from_value(state.into()).unwrap(),
@@ -48,9 +54,9 @@ fn with_link(state: &str, lasted_ms: i64, last_error: &str, next_hop: NextHop) -
         next_hops: vec![next_hop],
         ..LinkShown::default()
     };
+
     let backlog = Amount { lines: 3_100_000, batches: 3100, bytes: 0 };
-    let is_configured = true;
-    let report = LinkReport { backlog, is_configured, oldest_ms: Some(since_ms), ..report("eu") };
+    let report = LinkReport { backlog, is_configured: true, oldest_ms: Some(since_ms), ..report("eu") };
     let spool = Report { links: vec![report], ..Report::default() };
     Status { links: vec![link], spool, ..Status::default() }
 }
@@ -95,13 +101,14 @@ fn a_healthy_node_has_no_problem() {
 
 #[test]
 fn a_link_that_is_down() {
-    let refused = "cannot reach mq.example.net:61613 (192.0.2.1:61613: Connection refused)";
+    let error = "cannot reach mq.example.net:61613 (192.0.2.1:61613: Connection refused)";
     check(
-        with_link("down", 2 * HOUR_MS, refused, broker()),
+        with_link("down", 2 * HOUR_MS, error, broker()),
         &["Critical link eu: down for 2h; 3,100,000 metrics waiting | cannot reach mq.example.net:61613 \
          (192.0.2.1:61613: Connection refused). Is the broker running on mq.example.net? Try `nc -vz \
          mq.example.net 61613`"],
     );
+
     check(
         with_link(
             "down",
@@ -112,6 +119,7 @@ fn a_link_that_is_down() {
         &["Warning link eu: down for 1m; 3,100,000 metrics waiting | connection lost: closed. Is the agent \
              running? On hub: `systemctl status packetboat@hub`"],
     );
+
     check(
         with_link("down", 9000, "connection lost: closed", broker()),
         &["Info link eu: is connecting | no action needed yet; it retries automatically"],
@@ -120,16 +128,11 @@ fn a_link_that_is_down() {
 
 #[test]
 fn a_link_whose_packets_are_dropped() {
+    let error = "cannot reach carbon:2003 (192.0.2.1:2003: no response within 5s)";
+    let status = with_link("down", HOUR_MS, error, graphite());
+
     check(
-        caused(
-            FaultKind::Unreachable,
-            with_link(
-                "down",
-                HOUR_MS,
-                "cannot reach carbon:2003 (192.0.2.1:2003: no response within 5s)",
-                graphite(),
-            ),
-        ),
+        caused(FaultKind::Unreachable, status),
         &[
             "Critical link eu: down for 1h; 3,100,000 metrics waiting | cannot reach carbon:2003 (192.0.2.1:2003: \
              no response within 5s). The network or a firewall is dropping packets: try `nc -vz carbon 2003`",
@@ -143,12 +146,14 @@ fn the_advice_for_a_link_behind_a_proxy_goes_through_the_proxy() {
         let status = failed(state, error, NextHop { is_behind_proxy: true, ..broker() });
         find(&Status { now_ms: Wall(NOW_MS), name: "edge".into(), ..status }).remove(0).remedy
     };
-    let silent = SinkEnd::Silent(Duration::from_secs(25));
-    let lost = SinkEnd::Closed(String::new());
-    for (state, error) in [("down", &silent), ("down", &lost), ("stalled", &lost)] {
+
+    let timeout_error = SinkEnd::Silent(Duration::from_secs(25));
+    let closed_error = SinkEnd::Closed(String::new());
+    for (state, error) in [("down", &timeout_error), ("down", &closed_error), ("stalled", &closed_error)] {
         let remedy = remedy(state, error);
         assert!(remedy.ends_with(" `packetboat topology check --node edge`"), "{remedy}");
     }
+
     let reason = "cannot reach p:1 (looking up the name: no response within 30s)".to_owned();
     let error = forwarder::dial::ProxyError::ToProxy { proxy: "http://p:1".into(), reason };
     let error = forwarder::http::HttpError::from(error);
@@ -159,6 +164,7 @@ fn the_advice_for_a_link_behind_a_proxy_goes_through_the_proxy() {
 fn a_rejected_login_does_not_suggest_a_stopped_broker() {
     let error = forwarder::stomp::HandshakeError::Refused("Access refused for user 'guest'".to_owned());
     let status = failed("down", &error, NextHop { passcode_file: None, ..broker() });
+
     let problems = find(&Status { now_ms: Wall(NOW_MS), ..status });
     assert!(problems[0].remedy.contains("set `login` and `passcode_file`"), "{problems:?}");
 }
@@ -174,6 +180,7 @@ fn the_remedy_does_not_depend_on_the_error_text() {
 fn the_kinds_of_another_release_can_be_read() {
     let problem = r#"{"severity":"warning","subject":"moon 1","text":"","remedy":""}"#;
     let json = format!(r#"{{"kind":"relay","links":[{{"state":"dozing"}}],"problems":[{problem}]}}"#);
+
     let status: Status = serde_json::from_str(&json).unwrap();
     assert_eq!(status.links[0].state, forwarder::LinkState::Unknown);
     assert_eq!(status.problems[0].subject.to_string(), "moon 1");
@@ -206,6 +213,7 @@ fn a_frozen_graphite_and_a_full_broker() {
              carbon, check its log for 'MetricCache is full', its MAX_RECEIVER_CONNECTIONS, and `iostat -x 5`. \
              Otherwise, the network is dropping packets: try `nc -vz carbon 2003`"],
     );
+
     check(
         with_link("refused", 5 * MINUTE_MS, "every batch is rejected: full", broker()),
         &[
@@ -214,6 +222,7 @@ fn a_frozen_graphite_and_a_full_broker() {
              list_queues name messages consumers`",
         ],
     );
+
     for (error, remedy) in [
         (
             "PRECONDITION_FAILED - inequivalent arg 'x-queue-type' for queue 'graphite'",
@@ -247,6 +256,7 @@ fn a_consumer_without_broker_permissions_does_not_blame_carbon() {
         let end = SourceEnd::from(DriverEnd::Stomp(StompEnd::Error(error.to_owned())));
         let mut status = failed("down", &end, graphite());
         status.links[0].next_hops.push(broker());
+
         let problems = find(&Status { now_ms: Wall(NOW_MS), ..status });
         assert!(problems[0].remedy.contains(remedy), "{problems:?}");
     }
@@ -254,7 +264,7 @@ fn a_consumer_without_broker_permissions_does_not_blame_carbon() {
 
 #[test]
 fn a_database_that_responds_is_not_reported_as_unreachable() {
-    for (answer, remedy) in [
+    for (response, remedy) in [
         ("301 Moved Permanently: <html>", "prometheus+https://"),
         ("400 Bad Request: Client sent an HTTP request to an HTTPS server.", "prometheus+https://"),
         ("401 Unauthorized", "login, passcode"),
@@ -263,9 +273,10 @@ fn a_database_that_responds_is_not_reported_as_unreachable() {
     ] {
         for state in ["down", "refused"] {
             let database = next_hop(NextHopKind::Prometheus, "", "db:9090");
-            let kind = FaultKind::Database(answer[..3].parse().unwrap());
-            let error = SinkEnd::Error(format!("the database returned {answer}"), kind);
+            let kind = FaultKind::Database(response[..3].parse().unwrap());
+            let error = SinkEnd::Error(format!("the database returned {response}"), kind);
             let status = failed(state, &error, database);
+
             let problems = find(&Status { now_ms: Wall(NOW_MS), ..status });
             assert!(problems[0].remedy.contains(remedy), "{problems:?}");
         }
@@ -284,14 +295,19 @@ fn a_slow_graphite_and_one_that_catches_up() {
              the link's `max_rate`: on carbon, check `top` and `iostat -x 5`",
         ],
     );
-    let calm = "no action needed; new metrics are sent first";
+
+    let remedy = "no action needed; new metrics are sent first";
     let mut with_rate = catching_up.clone();
     with_rate.links[0].slow_metrics_per_second = Some(200);
     let text = "slow, 200 metrics per second; catching up: 3,100,000 metrics waiting, ETA 12m";
-    check(with_rate, &[&format!("Info link eu: {text} | {calm}")]);
-    check(catching_up, &[&format!("Info link eu: catching up: 3,100,000 metrics waiting, ETA 12m | {calm}")]);
+    check(with_rate, &[&format!("Info link eu: {text} | {remedy}")]);
+    check(
+        catching_up,
+        &[&format!("Info link eu: catching up: 3,100,000 metrics waiting, ETA 12m | {remedy}")],
+    );
+
     let just_up = with_link("up", MINUTE_MS, "", graphite());
-    check(just_up, &[&format!("Info link eu: catching up: 3,100,000 metrics waiting | {calm}")]);
+    check(just_up, &[&format!("Info link eu: catching up: 3,100,000 metrics waiting | {remedy}")]);
 }
 
 #[test]
@@ -299,7 +315,8 @@ fn a_consumer_with_a_slow_graphite_or_without_its_broker() {
     let mut slow = with_link("up", HOUR_MS, "", graphite());
     slow.spool.links.clear();
     slow.links[0].next_hops.push(broker());
-    let mut cut = slow.clone();
+    let mut disconnected = slow.clone();
+
     let mut late = slow.clone();
     late.links[0].late_seconds = Some(600);
     check(
@@ -307,17 +324,20 @@ fn a_consumer_with_a_slow_graphite_or_without_its_broker() {
         &["Warning link eu: behind: metrics are arriving 10m late | the bottleneck is carbon or the link's \
              `max_rate`: on carbon, check `top` and `iostat -x 5`"],
     );
+
     slow.links[0].oldest_in_flight_ms = Some(Wall(NOW_MS - 12_000));
     check(
         slow,
         &["Warning link eu: slow: a batch has waited 12s for its receipt | the bottleneck is carbon or the \
              link's `max_rate`: on carbon, check `top` and `iostat -x 5`"],
     );
-    cut.links[0].state = forwarder::LinkState::Down;
-    cut.links[0].fault = FaultKind::Other.at(&Endpoint { host: "mq.example.net".to_owned(), port: 61613 });
-    cut.links[0].last_error = Some("cannot reach mq.example.net:61613".to_owned());
+
+    disconnected.links[0].state = forwarder::LinkState::Down;
+    disconnected.links[0].fault =
+        FaultKind::Other.at(&Endpoint { host: "mq.example.net".to_owned(), port: 61613 });
+    disconnected.links[0].last_error = Some("cannot reach mq.example.net:61613".to_owned());
     check(
-        cut,
+        disconnected,
         &["Critical link eu: down for 1h | cannot reach mq.example.net:61613. Is the broker running on \
            mq.example.net? Try `nc -vz mq.example.net 61613`"],
     );
@@ -332,6 +352,7 @@ fn a_spool_that_fills_and_a_disk_that_is_nearly_full() {
         forecast: ForecastShown { full_seconds, ..ForecastShown::default() },
         ..Status::default()
     };
+
     check(
         filling(Some(9 * GIB), Some(3 * HOUR_SECONDS)),
         &["Critical spool: full in 3h; 2.0 GiB of 4.0 GiB used | fix the link that is behind, or raise the \
@@ -355,7 +376,9 @@ fn a_spool_that_fills_and_a_disk_that_is_nearly_full() {
 #[test]
 fn a_full_spool_comes_before_all_but_losses() {
     let mut status = with_link("down", HOUR_MS, "closed", graphite());
-    (status.spool.is_full, status.spool.limit_bytes) = (true, 1 << 30);
+    status.spool.is_full = true;
+    status.spool.limit_bytes = 1 << 30;
+
     let loss = Loss {
         site: None,
         link: "eu".to_owned(),
@@ -367,26 +390,27 @@ fn a_full_spool_comes_before_all_but_losses() {
         accepted_first_ms: Wall(NOW_MS),
         accepted_last_ms: Wall(NOW_MS + 7 * MINUTE_MS),
     };
-    let older = Loss { ended_ms: Wall(NOW_MS - HOUR_MS), ..loss.clone() };
-    status.losses = vec![loss, older];
-    let lost = "link eu: lost 367,095 metrics from 07:02 to 07:09 (spool full, drop_oldest) | raise the spool's \
+    let older_loss = Loss { ended_ms: Wall(NOW_MS - HOUR_MS), ..loss.clone() };
+    status.losses = vec![loss, older_loss];
+
+    let loss_text = "link eu: lost 367,095 metrics from 07:02 to 07:09 (spool full, drop_oldest) | raise the spool's \
                 `max_size`, and fix the link that is behind";
     check(
         status,
         &[
-            &format!("Critical {lost}"),
+            &format!("Critical {loss_text}"),
             "Critical spool: full: producers are blocked, UDP metrics are lost | fix the link that is behind, or \
              raise the spool's `max_size` above 1.0 GiB",
             "Critical link eu: down for 1h; 3,100,000 metrics waiting | closed. Is carbon running? On carbon: \
              `systemctl status carbon-cache`",
-            &format!("Warning {lost}"),
+            &format!("Warning {loss_text}"),
         ],
     );
 }
 
 #[test]
 fn a_dead_agent_in_a_dmz() {
-    let silent = NeighbourShown {
+    let silent_peer = NeighbourShown {
         is_indirect: false,
         name: "dmz".to_owned(),
         last_seen_ms: Wall(NOW_MS - 10 * MINUTE_MS),
@@ -394,20 +418,22 @@ fn a_dead_agent_in_a_dmz() {
         backlog_metrics: Some(1234),
         backlog_oldest_ms: None,
     };
-    let neighbours = vec![silent];
+    let peers = vec![silent_peer];
+
     check(
-        Status { neighbours: neighbours.clone(), ..Status::default() },
+        Status { neighbours: peers.clone(), ..Status::default() },
         &[
             "Critical node dmz: has sent nothing for 10m; last reported backlog: 1,234 metrics | on its host, run \
              `systemctl status packetboat@dmz` and `packetboat status`",
         ],
     );
+
     // A collecting agent reports the link instead.
-    let collected = next_hop(NextHopKind::Agent, "dmz", "dmz:61614");
-    let mut status = with_link("down", 10 * MINUTE_MS, "closed", collected);
+    let source = next_hop(NextHopKind::Agent, "dmz", "dmz:61614");
+    let mut status = with_link("down", 10 * MINUTE_MS, "closed", source);
     status.spool.links.clear();
     check(
-        Status { neighbours, ..status },
+        Status { neighbours: peers, ..status },
         &["Critical link eu: down for 10m; 1,234 metrics waiting | closed. Is the agent running? On dmz: \
              `systemctl status packetboat@dmz`"],
     );
@@ -420,6 +446,7 @@ fn an_input_that_fell_quiet() {
         last_ms: Wall(NOW_MS - 12 * MINUTE_MS),
         is_quiet: name != "stomp",
     };
+
     check(
         Status { inputs: ["stomp", "graphite", "node"].map(input).into(), ..Status::default() },
         &["Warning input graphite: no metrics for 12m | check that the producers are running and can reach \
@@ -430,32 +457,38 @@ fn an_input_that_fell_quiet() {
 
 #[test]
 fn a_stopped_udp_sender_is_named_before_and_after_its_input_falls_quiet() {
-    let (client, input, since_ms) = ("10.0.0.7".to_owned(), "udp".to_owned(), Wall(NOW_MS - 12 * MINUTE_MS));
+    let client = "10.0.0.7".to_owned();
+    let input = "udp".to_owned();
+    let since_ms = Wall(NOW_MS - 12 * MINUTE_MS);
     let quiet = InputShown { name: input.clone(), last_ms: since_ms, is_quiet: true };
     let sender = OddProducer { client, input, example: "load".to_owned(), since_ms, ahead_seconds: None };
+
     let mut status = Status { now_ms: Wall(NOW_MS), odd_producers: vec![sender], ..Status::default() };
     assert!(find(&status)[0].remedy.contains("`listen.graphite`"));
+
     status.inputs.push(quiet);
     assert_eq!(find(&status)[0].text, "no metrics for 12m; 10.0.0.7 stopped sending");
 }
 
 #[test]
 fn clients_that_send_garbage_or_the_old_passcode() {
-    let client = |client: &str, trouble, reason: &str| TroubledClient {
+    let client = |client: &str, kind, reason: &str| TroubledClient {
         hint: None,
         client: client.to_owned(),
-        trouble,
+        trouble: kind,
         count: 1200,
         reason: reason.to_owned(),
         first_ms: Wall(NOW_MS - HOUR_MS),
         last_ms: Wall(NOW_MS),
     };
-    let wrong = &Denied::Wrong.to_string();
-    let waits = &Denied::TooOften { seconds: 3 }.to_string();
+
+    let wrong_login = &Denied::Wrong.to_string();
+    let throttled_login = &Denied::TooOften { seconds: 3 }.to_string();
     let mut troubled_clients = vec![client("192.0.2.9", Trouble::Lines, "fields")];
     troubled_clients.push(client("metrics", Trouble::Samples, "name_too_long"));
-    troubled_clients.push(client("192.0.2.8", Trouble::Sessions, waits));
-    troubled_clients.extend((1..5).map(|n| client(&format!("192.0.2.{n}"), Trouble::Sessions, wrong)));
+    troubled_clients.push(client("192.0.2.8", Trouble::Sessions, throttled_login));
+    troubled_clients.extend((1..5).map(|n| client(&format!("192.0.2.{n}"), Trouble::Sessions, wrong_login)));
+
     check(
         Status { troubled_clients, ..Status::default() },
         &[
@@ -479,6 +512,7 @@ fn a_certificate_that_expires_soon() {
     };
     let certificates =
         vec![certificate(90, false), certificate(90, true), certificate(13, false), certificate(-1, false)];
+
     let renew = "replace the certificate; no restart is needed";
     check(
         Status { certificates, ..Status::default() },
@@ -494,9 +528,10 @@ fn a_certificate_that_expires_soon() {
 #[test]
 fn a_backlog_that_could_go_to_several_links_lists_them() {
     let backlog = Amount { lines: 7, ..Amount::default() };
-    let (remedy, move_targets) =
-        (Some("move --to LINK".to_owned()), vec!["billing".into(), "graphite".into()]);
+    let remedy = Some("move --to LINK".to_owned());
+    let move_targets = vec!["billing".into(), "graphite".into()];
     let links = vec![LinkReport { backlog, remedy, move_targets, ..report("old") }];
+
     check(
         Status { spool: Report { links, ..Report::default() }, ..Status::default() },
         &[
@@ -516,6 +551,7 @@ fn backlogs_that_no_link_carries() {
         LinkReport { backlog, oldest_ms, is_configured: true, ..report("subscribers:/queue/graphite") },
         LinkReport { aside: backlog, is_configured: true, ..report("hub") },
     ];
+
     check(
         Status { spool: Report { links, ..Report::default() }, ..Status::default() },
         &[
@@ -534,7 +570,9 @@ fn subscribers_that_cannot_keep_up() {
     let mut status = with_link("up", HOUR_MS, "", broker());
     status.links.clear();
     let name = "subscribers:/queue/graphite".to_owned();
-    (status.spool.links[0].name, status.spool.links[0].confirmed_ms) = (name.clone(), Some(Wall(NOW_MS)));
+    status.spool.links[0].name = name.clone();
+    status.spool.links[0].confirmed_ms = Some(Wall(NOW_MS));
+
     check(
         status.clone(),
         &[
@@ -542,6 +580,7 @@ fn subscribers_that_cannot_keep_up() {
              | run `packetboat status` on the collecting node, and check its `max_rate`",
         ],
     );
+
     status.forecast.drain_seconds.insert(name, 60);
     check(status, &[]);
 }
@@ -568,9 +607,11 @@ fn a_live_outage_comes_before_an_old_loss_and_a_later_expiry() {
         let expiry_seconds = Some(4 * 24 * 3600);
         status.certificates =
             vec![CertificateShown { file: "a.pem".into(), expiry_seconds, is_stale: false }];
+
         let problems = find(&Status { now_ms: Wall(NOW_MS), ..status });
-        problems.iter().map(|it| it.text[..4].to_owned()).collect::<Vec<_>>()
+        problems.iter().map(|problem| problem.text[..4].to_owned()).collect::<Vec<_>>()
     };
+
     assert_eq!(order(MINUTE_MS, NOW_MS - HOUR_MS), ["down", "expi", "lost"]);
     assert_eq!(order(6 * HOUR_MS, NOW_MS - 5 * MINUTE_MS), ["down", "lost", "expi"]);
     assert_eq!(order(3 * MINUTE_MS, NOW_MS), ["lost", "down", "expi"], "this loss is ongoing");
@@ -579,24 +620,28 @@ fn a_live_outage_comes_before_an_old_loss_and_a_later_expiry() {
 #[test]
 fn the_newer_of_two_outages_comes_first() {
     let mut status = with_link("down", HOUR_MS, "closed", broker());
-    let newer = LinkShown {
+    let newer_link = LinkShown {
         name: "us".to_owned(),
         since_ms: Wall(NOW_MS - 5 * MINUTE_MS),
         ..status.links[0].clone()
     };
-    status.links.push(newer);
+    status.links.push(newer_link);
+
     assert_eq!(find(&Status { now_ms: Wall(NOW_MS), ..status })[0].subject.to_string(), "link us");
 }
 
 #[test]
 fn commands_quote_a_directory_with_a_space() {
     let mut status = with_link("up", HOUR_MS, "", broker());
-    (status.spool.links[0].oldest_ms, status.spool.links[0].aside.lines) = (None, 3);
-    (status.spool.limit_bytes, status.spool.disk_room_bytes) = (1 << 30, Some(1 << 20));
+    status.spool.links[0].oldest_ms = None;
+    status.spool.links[0].aside.lines = 3;
+    status.spool.limit_bytes = 1 << 30;
+    status.spool.disk_room_bytes = Some(1 << 20);
     status.losses = vec![loss(NOW_MS)];
+
     let problems = find(&Status { now_ms: Wall(NOW_MS), spool_dir: "/my spool".into(), ..status });
     assert_eq!(problems.len(), 3);
-    assert!(problems.iter().all(|it| it.remedy.contains(" '/my spool'")), "{problems:?}");
+    assert!(problems.iter().all(|problem| problem.remedy.contains(" '/my spool'")), "{problems:?}");
 }
 
 #[test]
@@ -605,6 +650,7 @@ fn an_expired_certificate_is_one_problem() {
         with_link("down", HOUR_MS, "it refuses", NextHop { certificate: Some("/c.pem".into()), ..broker() });
     status.certificates =
         vec![CertificateShown { file: "/c.pem".to_owned(), expiry_seconds: Some(-3600), is_stale: false }];
+
     let since = Wall(NOW_MS - HOUR_MS);
     status.neighbours = vec![NeighbourShown {
         is_indirect: false,
@@ -623,6 +669,7 @@ fn an_expired_certificate_is_one_problem() {
         first_ms: since,
         last_ms: Wall(NOW_MS),
     }];
+
     check(
         status,
         &[
@@ -639,12 +686,14 @@ fn the_remedy_for_a_slow_plain_link_suggests_compression() {
         let status = with_link("up", HOUR_MS, "", NextHop { is_plain, ..broker() });
         find(&Status { now_ms: Wall(NOW_MS), ..status }).swap_remove(0).remedy
     };
-    assert_eq!([true, false].map(|is_plain| remedy(is_plain).contains("`encoding: zstd`")), [true, false]);
+
+    assert!(remedy(true).contains("`encoding: zstd`"));
+    assert!(!remedy(false).contains("`encoding: zstd`"));
 }
 
 #[test]
 fn producers_that_have_stopped_or_have_skewed_timestamps() {
-    let odd = |client: &str, minutes: i64, ahead_seconds| OddProducer {
+    let producer = |client: &str, minutes: i64, ahead_seconds| OddProducer {
         client: client.to_owned(),
         input: "graphite".to_owned(),
         example: format!("{client}.load"),
@@ -652,29 +701,34 @@ fn producers_that_have_stopped_or_have_skewed_timestamps() {
         ahead_seconds,
     };
     let odd_producers = vec![
-        odd("a", 2, Some(7199)),
-        odd("e", 3, Some(-7200)),
-        odd("f", 4, Some(-3600)),
-        odd("b", 6, None),
-        odd("c", 9, None),
-        odd("d", 120, None),
+        producer("a", 2, Some(7199)),
+        producer("e", 3, Some(-7200)),
+        producer("f", 4, Some(-3600)),
+        producer("b", 6, None),
+        producer("c", 9, None),
+        producer("d", 120, None),
     ];
+
     let problems = find(&Status { now_ms: Wall(NOW_MS), odd_producers, ..Status::default() });
+
     let expected = [
         "warning client a: timestamps are 2h ahead of this host's clock (example: a.load)",
         "warning client e, f: timestamps are at least 1h behind this host's clock (example from e: e.load)",
         "warning client b, c: stopped sending: no metrics for at least 6m (example from b: b.load)",
         "info client d: stopped sending: no metrics for 2h (example: d.load)",
     ];
-    assert_eq!(
-        Vec::from_iter(problems.iter().map(|it| format!("{} {}: {}", it.severity, it.subject, it.text))),
-        expected
-    );
+    let lines: Vec<_> = problems
+        .iter()
+        .map(|problem| format!("{} {}: {}", problem.severity, problem.subject, problem.text))
+        .collect();
+    assert_eq!(lines, expected);
 }
 
 #[test]
 fn full_cardinality_tracking_is_a_warning_even_without_clients() {
     let mut status = Status::default();
     status.series.is_full = true;
-    assert_eq!(Vec::from_iter(find(&status).iter().map(|it| it.severity)), [Severity::Warning]);
+
+    let severities: Vec<_> = find(&status).iter().map(|problem| problem.severity).collect();
+    assert_eq!(severities, [Severity::Warning]);
 }

@@ -14,29 +14,34 @@ pub(super) fn all(status: &Status) -> Option<Problem> {
 
 /// A topology file that the last reload did not fully apply.
 fn stale_topology(status: &Status) -> Option<Problem> {
-    let (stale, unit) = (status.stale_topology.as_ref()?, &status.unit);
-    let (text, remedy) = match &stale.fault {
-        Some(fault) => (
+    let reload = status.stale_topology.as_ref()?;
+    let unit = &status.unit;
+
+    let (text, remedy) = match &reload.fault {
+        Some(error) => (
             "reload rejected; the old topology is still in use, and the next start may fail".to_owned(),
             format!(
                 "{}. Fix the file until `packetboat topology check {} --node {}` reports no errors in it, then \
                  run `systemctl reload {unit}`",
-                foreign(fault),
-                ShellWord::path(&stale.file),
+                foreign(error),
+                ShellWord::path(&reload.file),
                 status.name
             ),
         ),
         None => (
-            format!("changing {} requires a restart", stale.after_restart.join(", ")),
+            format!("changing {} requires a restart", reload.after_restart.join(", ")),
             format!("run `systemctl restart {unit}`; until then the old settings stay in use"),
         ),
     };
-    Some(Problem::new(Severity::Warning, Subject::Topology, text, remedy).since(stale.since_ms))
+
+    Some(Problem::new(Severity::Warning, Subject::Topology, text, remedy).since(reload.since_ms))
 }
 
 fn changed_file(status: &Status) -> Option<Problem> {
     let topology = status.topology.as_ref()?;
-    let (file, since) = (ShellWord::path(&topology.file), topology.changed_ms?);
+    let since = topology.changed_ms?;
+
+    let file = ShellWord::path(&topology.file);
     let text = format!("{} has changed but has not been reloaded", topology.file.display());
     let remedy = format!(
         "run `packetboat topology check {file} --node {}`, then `systemctl reload {}`",
@@ -46,13 +51,22 @@ fn changed_file(status: &Status) -> Option<Problem> {
 }
 
 fn differing_neighbours(status: &Status) -> Option<Problem> {
-    let own = status.topology.as_ref().filter(|own| status.now_ms.since(own.loaded_ms) >= ROLLOUT)?;
-    let differs = |it: &&Health| {
-        it.topology.as_ref().is_some_and(|theirs| *theirs != own.fingerprint)
-            && it.now_ms.since(it.loaded_ms) >= ROLLOUT
+    let topology = status.topology.as_ref()?;
+    if status.now_ms.since(topology.loaded_ms) < ROLLOUT {
+        return None;
+    }
+
+    let has_drifted = |peer: &&Health| {
+        let differs = peer.topology.as_ref().is_some_and(|fingerprint| *fingerprint != topology.fingerprint);
+        let is_rollout_over = peer.now_ms.since(peer.loaded_ms) >= ROLLOUT;
+        differs && is_rollout_over
     };
-    let names = some_of(status.neighbours_health.iter().filter(differs).map(|it| &*it.name));
+    let names = some_of(status.neighbours_health.iter().filter(has_drifted).map(|peer| peer.name.as_str()));
+    if names.is_empty() {
+        return None;
+    }
+
     let text = format!("the topology on {names} differs from this node's");
     let remedy = "install the same file on all hosts, and reload the nodes whose file changed".to_owned();
-    (!names.is_empty()).then(|| Problem::new(Severity::Warning, Subject::Mesh, text, remedy))
+    Some(Problem::new(Severity::Warning, Subject::Mesh, text, remedy))
 }

@@ -47,50 +47,73 @@ const LATEST: Wall = Wall(253_402_300_799_000);
 
 impl Problem {
     /// Sanitizes a problem from a queried node's status. Only allowlisted commands remain copyable.
-    pub(crate) fn of_asked_node(&self, chars_max: usize) -> Self {
-        self.validated(chars_max, |code| {
+    pub(crate) fn of_asked_node(&self, max_chars: usize) -> Self {
+        self.validated(max_chars, |code| {
             if is_our_command(code) { format!("`{code}`") } else { format!("'{code}'") }
         })
     }
 
     /// Sanitizes a problem from a health report, which any sender can push. Removes commands and keeps topology keys.
-    pub(crate) fn of_health_report(&self, chars_max: usize) -> Self {
+    pub(crate) fn of_health_report(&self, max_chars: usize) -> Self {
         let is_key =
             |word: &str| word.chars().all(|char| char.is_ascii_alphanumeric() || "_.".contains(char));
-        self.validated(chars_max, |code| {
+        self.validated(max_chars, |code| {
             if code.split(": ").all(is_key) { code.to_owned() } else { "[command]".to_owned() }
         })
     }
 
     /// Bounds the texts and the timestamp, and rewrites each backticked span of the remedy.
-    fn validated(&self, chars_max: usize, rewrite: impl Fn(&str) -> String) -> Self {
-        let short = self.cut(chars_max);
-        let parts = short.remedy.split('`').enumerate();
-        Self {
-            since_ms: self.since_ms.filter(|since| (Wall::EPOCH..=LATEST).contains(since)),
-            remedy: parts
-                .map(|(place, part)| if place % 2 == 0 { part.to_owned() } else { rewrite(part) })
-                .collect(),
-            ..short
+    fn validated(&self, max_chars: usize, rewrite: impl Fn(&str) -> String) -> Self {
+        let mut problem = self.cut(max_chars);
+        problem.since_ms = self.since_ms.filter(|since| (Wall::EPOCH..=LATEST).contains(since));
+
+        let mut remedy = String::new();
+        for (index, span) in problem.remedy.split('`').enumerate() {
+            let is_code = index % 2 == 1;
+            if is_code {
+                remedy.push_str(&rewrite(span));
+            } else {
+                remedy.push_str(span);
+            }
         }
+
+        Self { remedy, ..problem }
     }
 }
 
 fn is_our_command(code: &str) -> bool {
-    let is_argument = |word: &str| match word.strip_prefix('\'').and_then(|rest| rest.strip_suffix('\'')) {
-        Some(quoted) => !quoted.starts_with('-') && !quoted.contains('\''),
-        None => {
-            !word.starts_with('-')
-                && word.chars().all(|char| char.is_alphanumeric() || "/._-+:,@=%".contains(char))
+    // The prefix covers both `reload` and `restart`.
+    let affects_other_unit = code.starts_with("systemctl re") && !code.contains(" packetboat");
+    if affects_other_unit {
+        return false;
+    }
+
+    COMMANDS.iter().any(|pattern| matches_command_pattern(code, pattern))
+}
+
+/// Whether `code` matches `pattern`, which is an entry of [`COMMANDS`].
+fn matches_command_pattern(code: &str, pattern: &str) -> bool {
+    let mut pattern_words = pattern.split(' ');
+    for word in code.split(' ') {
+        let is_match = match pattern_words.next() {
+            Some("_") => is_safe_argument(word),
+            Some(literal) => word == literal,
+            None => false,
+        };
+        if !is_match {
+            return false;
         }
-    };
-    let is_foreign_unit = code.starts_with("systemctl re") && !code.contains(" packetboat");
-    !is_foreign_unit
-        && COMMANDS.iter().any(|command| {
-            let mut expected = command.split(' ');
-            code.split(' ')
-                .all(|word| expected.next().is_some_and(|it| it == word || it == "_" && is_argument(word)))
-        })
+    }
+    true
+}
+
+/// Whether `word` is neither an option nor shell syntax.
+fn is_safe_argument(word: &str) -> bool {
+    if let Some(quoted_text) = word.strip_prefix('\'').and_then(|rest| rest.strip_suffix('\'')) {
+        return !quoted_text.starts_with('-') && !quoted_text.contains('\'');
+    }
+
+    !word.starts_with('-') && word.chars().all(|char| char.is_alphanumeric() || "/._-+:,@=%".contains(char))
 }
 
 #[cfg(test)]
@@ -118,9 +141,10 @@ mod tests {
                 assert!(!problem(&remedy).of_health_report(99).remedy.contains('`'), "{remedy}");
             }
         }
-        let ours = problem("run `df -h /spool`, or lower `max_size`");
-        assert_eq!(ours.of_asked_node(99).remedy, "run `df -h /spool`, or lower 'max_size'");
-        assert_eq!(ours.of_health_report(99).remedy, "run [command], or lower max_size");
+
+        let genuine_problem = problem("run `df -h /spool`, or lower `max_size`");
+        assert_eq!(genuine_problem.of_asked_node(99).remedy, "run `df -h /spool`, or lower 'max_size'");
+        assert_eq!(genuine_problem.of_health_report(99).remedy, "run [command], or lower max_size");
     }
 
     #[test]

@@ -171,20 +171,21 @@ impl Monitor {
         intake: Intake,
         spool: SpoolHandle,
         clients: Clients,
-        neighbours: Neighbours,
+        peers: Neighbours,
         delivery: DeliveryState,
         clock: Clock,
     ) -> Result<Self, MetricsError> {
-        let watched = Watched { node, links: Vec::new(), users: Users::everybody(), draining_since_ms: None };
+        let components =
+            Watched { node, links: Vec::new(), users: Users::everybody(), draining_since_ms: None };
         Ok(Self(Arc::new(Inner {
             lasting: Lasting::new(intake.metrics().registry())?,
             carbon: CarbonMonitor::default(),
             intake,
             spool,
             clients,
-            neighbours,
+            neighbours: peers,
             delivery,
-            watched: Arc::new(watched).into(),
+            watched: Arc::new(components).into(),
             recent: Mutex::default(),
             clock,
             reading_numbers: Arc::default(),
@@ -192,8 +193,8 @@ impl Monitor {
     }
 
     /// Replaces the monitored components.
-    pub(crate) fn watch(&self, watched: Watched) {
-        *self.0.watched.lock() = Arc::new(watched);
+    pub(crate) fn watch(&self, components: Watched) {
+        *self.0.watched.lock() = Arc::new(components);
     }
 
     pub(crate) fn watched(&self) -> Arc<Watched> {
@@ -205,16 +206,18 @@ impl Monitor {
     }
 
     /// Records the result of a reload. `None` means that the file was fully applied.
-    pub(crate) fn reloaded(&self, stale: Option<StaleTopology>) {
-        self.recent().stale_topology = stale.map(|stale| (stale, self.0.clock.steady()));
+    pub(crate) fn reloaded(&self, reload: Option<StaleTopology>) {
+        self.recent().stale_topology = reload.map(|reload| (reload, self.0.clock.steady()));
     }
 
     /// Records that the node loaded the topology with this `fingerprint` from `file`.
     pub(crate) fn loaded(&self, file: PathBuf, fingerprint: String) {
-        let known = &mut self.recent().topology;
+        let mut state = self.recent();
+
         // Reloading an unchanged topology does not start a rollout.
-        if known.as_ref().is_none_or(|known| known.fingerprint != fingerprint) {
-            *known = Some(TopologyFile::new(file, fingerprint, self.0.clock.steady()));
+        let has_changed = state.topology.as_ref().is_none_or(|topology| topology.fingerprint != fingerprint);
+        if has_changed {
+            state.topology = Some(TopologyFile::new(file, fingerprint, self.0.clock.steady()));
         }
     }
 
@@ -224,9 +227,13 @@ impl Monitor {
 
     /// Records the current `fingerprint` of the topology file on disk.
     pub(crate) fn found_in_file(&self, fingerprint: Option<&str>) {
-        let Recent { topology, stale_topology, .. } = &mut *self.recent();
-        if topology.as_mut().is_some_and(|it| it.has_now(fingerprint, self.0.clock.steady())) {
-            stale_topology.take_if(|(stale, _)| stale.fault.is_some());
+        let mut state = self.recent();
+        let Some(topology) = &mut state.topology else { return };
+
+        let is_reverted = topology.has_now(fingerprint, self.0.clock.steady());
+        let was_rejected = state.stale_topology.as_ref().is_some_and(|(reload, _)| reload.fault.is_some());
+        if is_reverted && was_rejected {
+            state.stale_topology = None;
         }
     }
 
@@ -240,9 +247,11 @@ impl Monitor {
         let now = self.0.clock.read();
         self.0.intake.producers().tick(now);
         self.0.intake.cardinality().tick(now);
+
         if self.is_draining() || self.0.intake.full().has(DEFAULT_QUEUE) {
             self.recent().refused_at = Some(now.steady());
         }
+
         self.update(false).await
     }
 
@@ -261,46 +270,56 @@ impl Monitor {
             Err(SpoolReadError::Failed(_)) => return Ok(()),
             Err(SpoolReadError::Closed(closed)) => return Err(closed),
         };
+
         let now = self.correct(&mut report);
         self.0.neighbours.report(report.waiting(now.wall), now.wall);
         self.tick_links(&report, now.wall);
         self.measure(&report, now);
+
         for loss in self.recent().warnings.due(&losses, now.steady(), is_last) {
             losses::warn(loss, &dir);
         }
+
         // The links stop first during shutdown, which is not an outage.
-        if is_last { Ok(()) } else { self.note_outages(&report, now).await }
+        if is_last {
+            return Ok(());
+        }
+        self.note_outages(&report, now).await
     }
 
     fn tick_links(&self, report: &Report, now: Wall) {
         let paced_links = self.0.delivery.acks.shown().paced_links;
         for WatchedLink { watch, .. } in &self.watched().links {
-            // A link that waits for the consumers is not stalled at its next hop.
-            let backlog = report
-                .links
-                .iter()
-                .find(|link| link.name == watch.name() && !paced_links.contains(&link.name));
-            let late =
-                backlog.filter(|it| it.oldest_ms.is_some_and(|oldest| now.since(oldest) >= LATE_AFTER));
-            watch.tick(late.map_or(0, |it| it.backlog.lines.unsigned_abs()));
+            let mut late_lines = 0;
+            if let Some(link) = report.links.iter().find(|link| link.name == watch.name()) {
+                let is_late = link.oldest_ms.is_some_and(|oldest| now.since(oldest) >= LATE_AFTER);
+                // A link that waits for the consumers is not stalled at its next hop.
+                if is_late && !paced_links.contains(&link.name) {
+                    late_lines = link.backlog.lines.unsigned_abs();
+                }
+            }
+
+            watch.tick(late_lines);
         }
     }
 
     /// Logs new problems, and sends a health report downstream if one is due.
     pub(crate) fn tell_problems(&self, status: &Status) {
-        let (mut recent, now) = (self.recent(), self.0.clock.steady());
-        recent.problem_log.log(&status.problems, now);
-        recent
-            .health
-            .news(status, now)
-            .into_iter()
-            .for_each(|health| self.0.neighbours.report_health(health));
+        let mut state = self.recent();
+        let now = self.0.clock.steady();
+        state.problem_log.log(&status.problems, now);
+
+        if let Some(report) = state.health.news(status, now) {
+            self.0.neighbours.report_health(report);
+        }
     }
 
     fn neighbours_health(&self, now: Reading) -> Vec<Health> {
-        let (told, watched) = (self.0.neighbours.healths(now.steady()), self.watched());
-        told.into_iter()
-            .filter_map(|(name, health)| Health::read(name, &health, &watched.node.name))
+        let reports = self.0.neighbours.healths(now.steady());
+        let components = self.watched();
+        reports
+            .into_iter()
+            .filter_map(|(peer, json)| Health::read(peer, &json, &components.node.name))
             .collect()
     }
 
@@ -308,6 +327,8 @@ impl Monitor {
     fn sites(&self, spool: &Report, now: Reading) -> Vec<CompleteShown> {
         let forecast = ForecastShown::of(&self.recent().forecast, spool, now);
         let drain_seconds = health::drain_seconds(spool, &forecast, &self.links(now.wall), now.wall);
+
+        // This node's own backlog can block a site too.
         let mut reports = self.neighbours_health(now);
         reports.push(Health {
             name: self.watched().node.name.clone(),
@@ -315,6 +336,7 @@ impl Monitor {
             drain_seconds,
             ..Health::default()
         });
+
         self.0.delivery.watermarks.follow_clock(now);
         let mut sites = self.0.delivery.watermarks.shown(now.wall);
         catch_up::apply(&mut sites, &reports, now.wall);
@@ -330,72 +352,81 @@ impl Monitor {
 
     /// The recent history, as JSON.
     pub(crate) fn history(&self) -> Result<Bytes, ShowError> {
-        Ok(serde_json::to_vec(&self.recent().history.shown(self.0.clock.read()))?.into())
+        let history = self.recent().history.shown(self.0.clock.read());
+        encode_json(&history)
     }
 
     /// The watermarks and send sequence numbers that competing consumers of a broker queue need, as JSON.
-    pub(crate) async fn watermarks(&self, is_asker_leaving: bool) -> Result<Bytes, ShowError> {
-        if is_asker_leaving {
+    pub(crate) async fn watermarks(&self, is_requester_stopping: bool) -> Result<Bytes, ShowError> {
+        if is_requester_stopping {
             timeout(LAST_RECORDS_TIMEOUT, self.0.delivery.watermarks.fetch_last_records()).await.ok();
         }
-        Ok(serde_json::to_vec(&self.0.delivery.watermarks.for_competitors())?.into())
+        encode_json(&self.0.delivery.watermarks.for_competitors())
     }
 
     /// The latest dead letters, as JSON.
     pub(crate) async fn dead_letters(&self) -> Result<Bytes, ShowError> {
         let read = |spool: &mut Spool| spool.latest_dead_letters(DEAD_LETTERS_SHOWN, DEAD_LETTER_BYTES_SHOWN);
-        Ok(serde_json::to_vec(&self.0.spool.read(read).await?)?.into())
+        let dead_letters = self.0.spool.read(read).await?;
+        encode_json(&dead_letters)
     }
 
     /// Records in the spool the outages that have started, changed or ended.
     async fn note_outages(&self, report: &Report, now: Reading) -> Result<(), SpoolClosed> {
         if self.recent().outages.is_none() {
-            let known = match self.0.spool.read(|spool| spool.outages()).await {
+            let stored_outages = match self.0.spool.read(|spool| spool.outages()).await {
                 Ok(outages) => outages,
                 Err(SpoolReadError::Failed(_)) => return Ok(()),
                 Err(SpoolReadError::Closed(closed)) => return Err(closed),
             };
-            self.recent().outages = Some(OutageLog::new(&known, now));
+            self.recent().outages = Some(OutageLog::new(&stored_outages, now));
         }
+
         let links = self.links(now.wall);
         let is_draining = self.is_draining();
-        let due = self
-            .recent()
-            .outages
-            .as_mut()
-            .map(|log| log.tick(&links, report, is_draining, now))
-            .unwrap_or_default();
-        if !due.is_empty()
-            && self.0.spool.write_outages(due).await?
-            && let Some(log) = &mut self.recent().outages
-        {
+        let due_outages = match &mut self.recent().outages {
+            Some(log) => log.tick(&links, report, is_draining, now),
+            None => Vec::new(),
+        };
+        if due_outages.is_empty() {
+            return Ok(());
+        }
+
+        let is_persisted = self.0.spool.write_outages(due_outages).await?;
+        if is_persisted && let Some(log) = &mut self.recent().outages {
             log.written(now);
         }
         Ok(())
     }
 
     fn links(&self, now: Wall) -> Vec<LinkShown> {
-        let recent = self.recent();
-        let link = |link: &WatchedLink| LinkShown::of(&link.watch, &link.next_hops, &recent.forecast, now);
-        self.watched().links.iter().map(link).collect()
+        let state = self.recent();
+        self.watched()
+            .links
+            .iter()
+            .map(|link| LinkShown::of(&link.watch, &link.next_hops, &state.forecast, now))
+            .collect()
     }
 
     /// Updates the forecasts and the history, and records which inputs received metrics.
     fn measure(&self, report: &Report, now: Reading) {
         let Watched { node, links, .. } = &*self.watched();
-        let confirmed = links.iter().map(|link| (link.watch.name(), link.watch.status().confirmed_lines));
-        let mut metrics = self.0.intake.metrics().accepted_by_input();
-        let mut sent = report.links.iter().map(|link| link.delivered.lines).sum();
+        let confirmed_by_link =
+            links.iter().map(|link| (link.watch.name(), link.watch.status().confirmed_lines));
+        let mut accepted_by_input = self.0.intake.metrics().accepted_by_input();
+        let mut sent_lines = report.links.iter().map(|link| link.delivered.lines).sum();
+
         // A consumer's metrics bypass its spool.
         if node.kind == NodeKind::Consumer {
-            let lines: u64 = confirmed.clone().map(|(_, lines)| lines).sum();
-            metrics[Input::Queue as usize] += lines;
-            sent = lines.cast_signed();
+            let lines: u64 = confirmed_by_link.clone().map(|(_, lines)| lines).sum();
+            accepted_by_input[Input::Queue as usize] += lines;
+            sent_lines = lines.cast_signed();
         }
-        let mut recent = self.recent();
-        recent.inputs.take(metrics, now.steady());
-        recent.forecast.take(report, confirmed, now);
-        recent.history.take(report, [report.accepted.lines, sent], now.steady());
+
+        let mut state = self.recent();
+        state.inputs.take(accepted_by_input, now.steady());
+        state.forecast.take(report, confirmed_by_link, now);
+        state.history.take(report, report.accepted.lines, sent_lines, now.steady());
     }
 
     /// All metrics in the Prometheus text format.
@@ -404,31 +435,40 @@ impl Monitor {
         let forecast = self.recent().forecast.clone();
         let now = self.correct(&mut report);
         let Watched { node, links, users, .. } = &*self.watched();
-        let mut neighbours = self.0.neighbours.shown(now);
-        neighbours.retain(|node| !self.is_paused(&node.name));
-        let topology = self.recent().topology.as_ref().map(|it| it.shown(now));
-        let is_topology_stale = self.recent().stale_topology.is_some()
-            || topology.as_ref().is_some_and(|it| it.changed_ms.is_some());
-        let databases = links.iter().filter_map(|link| {
-            Some((link.watch.name(), link.next_hops.iter().find_map(|it| it.database.as_deref())?))
-        });
-        let moment = Moment {
+
+        let mut peers = self.0.neighbours.shown(now);
+        peers.retain(|peer| !self.is_paused(&peer.name));
+
+        let topology = self.recent().topology.as_ref().map(|file| file.shown(now));
+        let is_reload_overdue = topology.as_ref().is_some_and(|topology| topology.changed_ms.is_some());
+        let is_topology_stale = self.recent().stale_topology.is_some() || is_reload_overdue;
+
+        let mut databases = Vec::new();
+        for link in links {
+            if let Some(database) = link.next_hops.iter().find_map(|next_hop| next_hop.database.as_deref()) {
+                databases.push((link.watch.name(), database));
+            }
+        }
+
+        let snapshot = Moment {
             now: now.wall,
-            names: [&node.mesh, &node.name, &node.kind.to_string()],
+            mesh_name: &node.mesh,
+            node_name: &node.name,
+            node_kind: node.kind,
             spool: &report,
             forecast: &forecast,
             links: links.iter().map(|link| (link.watch.name(), link.watch.status())).collect(),
             next_hop_certificates: NextHopCertificate::all(self.watched().tls_endpoints(), now.wall),
-            databases: databases.collect(),
+            databases,
             carbon: self.0.carbon.counters(),
             database_restarts: self.0.delivery.replays.state().restarts,
             complete: self.sites(&report, now),
             unverified: self.0.delivery.watermarks.unverified(),
             duplicate_agents: self.0.delivery.watermarks.duplicate_agents(now.wall),
             acks: self.0.delivery.acks.shown(),
-            neighbours,
+            neighbours: peers,
             neighbours_health: self.neighbours_health(now),
-            topology: topology.map(|it| it.fingerprint),
+            topology: topology.map(|topology| topology.fingerprint),
             clocks: self.0.neighbours.clocks().shown(now),
             clients: &self.0.clients,
             inputs_with_expected_silence: self.inputs_with_expected_silence(),
@@ -439,32 +479,46 @@ impl Monitor {
             is_draining: self.is_draining(),
             is_topology_stale,
         };
-        self.0.lasting.update(&moment);
-        Ok(self.0.intake.metrics().text_with(&moment.page()?)?.into())
+
+        self.0.lasting.update(&snapshot);
+        let registry = snapshot.page()?;
+        Ok(self.0.intake.metrics().text_with(&registry)?.into())
     }
 
     /// The node's full status, including its problems.
     pub(crate) async fn status(&self, consistency: ReadConsistency) -> Result<Status, ShowError> {
         let read = |spool: &mut Spool| {
-            let (report, losses, outages) = (spool.report()?, spool.losses(Wall::MIN)?, spool.outages()?);
+            let report = spool.report()?;
+            let losses = spool.losses(Wall::MIN)?;
+            let outages = spool.outages()?;
             Ok((report, losses, outages, spool.dir().to_owned()))
         };
         let (mut spool, losses, outages, spool_dir) = self.0.spool.read_at(consistency, read).await?;
+
         if self.is_draining() && spool.unacknowledged_lines() == 0 {
             // The result of the drain depends on these ranges, so it cannot wait for the next watermark update.
-            let given_up = self.0.spool.read(|spool| spool.unverified()).await?;
-            self.0.delivery.watermarks.set_unacknowledged(given_up, Vec::new());
+            let unverified_ranges = self.0.spool.read(|spool| spool.unverified()).await?;
+            self.0.delivery.watermarks.set_unacknowledged(unverified_ranges, Vec::new());
         }
+
         let now = self.correct(&mut spool);
         let node = self.watched().node.clone();
         let forecast = ForecastShown::of(&self.recent().forecast, &spool, now);
-        let links = self.links(now.wall).into_iter();
-        let stale = self.recent().stale_topology.clone();
-        let topology = self.recent().topology.as_ref().map(|it| it.shown(now));
-        let (otlp_collisions, troubled_clients) = (self.0.intake.troubled_clients().shown().into_iter())
-            .partition(|it| it.trouble == Trouble::Collisions);
+        let links = self
+            .links(now.wall)
+            .into_iter()
+            .map(|link| link.with_history(&spool, &forecast, &outages))
+            .collect();
+
+        let stale_topology = self.incomplete_reload(now);
+        let topology = self.recent().topology.as_ref().map(|file| file.shown(now));
+
+        let clients = self.0.intake.troubled_clients().shown();
+        let (otlp_collisions, troubled_clients) =
+            clients.into_iter().partition(|client| client.trouble == Trouble::Collisions);
         let replay_state = self.0.delivery.replays.state();
-        let status = Status {
+
+        let mut status = Status {
             mesh: node.mesh,
             name: node.name,
             kind: node.kind,
@@ -473,7 +527,7 @@ impl Monitor {
             revision: Some(super::REVISION.to_owned()),
             now_ms: now.wall,
             problems: Vec::new(),
-            links: links.map(|link| link.with_history(&spool, &forecast, &outages)).collect(),
+            links,
             forecast,
             outages: OutageShown::all(outages, &losses),
             losses,
@@ -496,7 +550,7 @@ impl Monitor {
             series: self.0.intake.cardinality().shown(),
             rules: self.0.intake.rules().busiest(),
             draining_since_ms: self.watched().draining_since_ms,
-            stale_topology: stale.map(|(stale, at)| StaleTopology { since_ms: now.to_wall(at), ..stale }),
+            stale_topology,
             locked_out_users: self.watched().users.locked_out(),
             certificates: self.0.intake.metrics().certificates(),
             next_hop_certificates: NextHopCertificate::all(self.watched().tls_endpoints(), now.wall),
@@ -505,72 +559,101 @@ impl Monitor {
             spool_dir,
             spool,
         };
-        Ok(Status { problems: problems::find(&status), ..status })
+
+        status.problems = problems::find(&status);
+        Ok(status)
+    }
+
+    /// The last reload, if it did not fully apply the topology file.
+    fn incomplete_reload(&self, now: Reading) -> Option<StaleTopology> {
+        let (mut reload, reloaded_at) = self.recent().stale_topology.clone()?;
+        reload.since_ms = now.to_wall(reloaded_at);
+        Some(reload)
     }
 
     /// The sequence number records, as JSON. Reads the file outside the spool thread, because a million batches take
     /// about a second.
     pub(crate) async fn numbers(&self) -> Result<Bytes, ShowError> {
-        let (node, dir) =
-            (self.watched().node.clone(), self.0.spool.inspect(|spool| spool.dir().to_owned()).await?);
+        let node = self.watched().node.clone();
+        let dir = self.0.spool.inspect(|spool| spool.dir().to_owned()).await?;
         let unverified = self.0.delivery.watermarks.unverified();
-        let turn = Arc::clone(&self.0.reading_numbers).lock_owned().await;
+
+        let guard = Arc::clone(&self.0.reading_numbers).lock_owned().await;
         #[expect(
             clippy::disallowed_methods,
             reason = "producers must not wait for it, and one runs at a time"
         )]
-        let page = tokio::task::spawn_blocking(move || {
-            let _turn = turn;
-            let account = Inspection::open_own(&dir)?.numbers()?;
-            Ok::<_, ShowError>(serde_json::to_vec(&Numbers { node, account, unverified })?)
+        let task = tokio::task::spawn_blocking(move || {
+            let _guard = guard;
+            let records = Inspection::open_own(&dir)?.numbers()?;
+            encode_json(&Numbers { node, account: records, unverified })
         });
-        Ok(page.await??.into())
+        task.await?
     }
 
     /// The reason why the node is rejecting metrics. `None` if it is accepting them.
     pub(crate) fn refusal(&self) -> Option<&'static str> {
         if self.is_draining() {
             Some(DRAINED)
+        } else if self.0.intake.full().all() {
+            Some("the spool is full")
         } else {
-            self.0.intake.full().all().then_some("the spool is full")
+            None
         }
     }
 
     /// Whether the agent rejected metrics recently enough to explain why producers are silent.
     fn excuses_silence(&self, now: Reading) -> bool {
-        self.recent().refused_at.is_some_and(|at| now.steady().since(at) < PRODUCERS_RETURN)
+        self.recent().refused_at.is_some_and(|rejected_at| now.steady().since(rejected_at) < PRODUCERS_RETURN)
     }
 
     fn odd_producers(&self, now: Reading) -> Vec<OddProducer> {
-        let (mut odd, is_excused) = (self.0.intake.producers().odd(now), self.excuses_silence(now));
-        odd.retain(|producer| producer.ahead_seconds.is_some() || !is_excused);
-        odd
+        let mut producers = self.0.intake.producers().odd(now);
+        if self.excuses_silence(now) {
+            // Only skewed timestamps are still unexplained.
+            producers.retain(|producer| producer.ahead_seconds.is_some());
+        }
+        producers
     }
 
     /// The names of the inputs whose clients are all expected to stop.
     fn inputs_with_expected_silence(&self) -> Vec<&'static str> {
-        let mut inputs = Vec::from_iter(self.recent().inputs.last_metrics());
-        inputs.retain(|&(input, last)| self.0.intake.producers().expects_silence(input, last));
-        inputs.into_iter().map(|(input, _)| input.as_str()).collect()
+        let inputs: Vec<_> = self.recent().inputs.last_metrics().collect();
+        inputs
+            .into_iter()
+            .filter(|&(input, received_at)| self.0.intake.producers().expects_silence(input, received_at))
+            .map(|(input, _)| input.as_str())
+            .collect()
     }
 
     fn inputs(&self, now: Reading) -> Vec<InputShown> {
-        let (is_excused, expected) = (self.excuses_silence(now), self.inputs_with_expected_silence());
+        let has_rejected_metrics = self.excuses_silence(now);
+        let stopped_inputs = self.inputs_with_expected_silence();
+
         let mut inputs = self.recent().inputs.shown(now);
-        inputs
-            .iter_mut()
-            .for_each(|input| input.is_quiet &= !is_excused && !expected.contains(&&*input.name));
+        for input in &mut inputs {
+            if has_rejected_metrics || stopped_inputs.contains(&input.name.as_str()) {
+                input.is_quiet = false;
+            }
+        }
         inputs
     }
 
     /// Whether a link to the node `name` is paused, in which case its silence is expected.
     fn is_paused(&self, name: &str) -> bool {
-        let watched = self.watched();
-        let mut links = watched.links.iter().filter(|link| link.watch.status().state == LinkState::Paused);
-        links.any(|link| link.next_hops.iter().any(|next_hop| next_hop.name == name))
+        self.watched()
+            .links
+            .iter()
+            .filter(|link| link.watch.status().state == LinkState::Paused)
+            .flat_map(|link| &link.next_hops)
+            .any(|next_hop| next_hop.name == name)
     }
 
     fn is_draining(&self) -> bool {
         self.watched().draining_since_ms.is_some()
     }
+}
+
+fn encode_json(value: &impl Serialize) -> Result<Bytes, ShowError> {
+    Ok(serde_json::to_vec(value)?.into())
 }

@@ -153,14 +153,18 @@ pub(crate) enum NodeKind {
 pub(crate) mod as_word {
     use serde::{Deserialize, Deserializer, Serializer};
 
-    pub(crate) fn serialize<S: Serializer>(kind: &impl std::fmt::Display, to: S) -> Result<S::Ok, S::Error> {
-        to.collect_str(kind)
+    pub(crate) fn serialize<S: Serializer>(
+        kind: &impl std::fmt::Display,
+        serializer: S,
+    ) -> Result<S::Ok, S::Error> {
+        serializer.collect_str(kind)
     }
 
     pub(crate) fn deserialize<'de, D: Deserializer<'de>, T: for<'a> From<&'a str>>(
-        from: D,
+        deserializer: D,
     ) -> Result<T, D::Error> {
-        Ok(T::from(&String::deserialize(from)?))
+        let text = String::deserialize(deserializer)?;
+        Ok(T::from(&text))
     }
 }
 
@@ -247,47 +251,74 @@ pub(crate) struct ForecastShown {
 
 impl LinkShown {
     /// Adds the drain estimate and the start of the ongoing outage, which may predate the last restart.
-    pub(crate) fn with_history(self, spool: &Report, forecast: &ForecastShown, outages: &[Outage]) -> Self {
-        let lasting =
-            outages.iter().find(|it| it.link == self.name && it.ended_ms.is_none() && !outages::is_lag(it));
-        let began = lasting.filter(|_| self.state.is_failing()).map(|outage| outage.began_ms);
-        let report = spool.links.iter().find(|report| report.name == self.name);
+    pub(crate) fn with_history(
+        mut self,
+        spool: &Report,
+        forecast: &ForecastShown,
+        outages: &[Outage],
+    ) -> Self {
+        let ongoing_failure = outages
+            .iter()
+            .find(|outage| outage.link == self.name && outage.ended_ms.is_none() && !outages::is_lag(outage));
+        if self.state.is_failing()
+            && let Some(outage) = ongoing_failure
+        {
+            self.since_ms = outage.began_ms;
+        }
+
+        self.drain_seconds = self.estimate_drain_seconds(spool, forecast, outages);
+        self
+    }
+
+    /// `None` if the link has no backlog in the spool, or if it is up and has no forecast.
+    fn estimate_drain_seconds(
+        &self,
+        spool: &Report,
+        forecast: &ForecastShown,
+        outages: &[Outage],
+    ) -> Option<u64> {
+        let report = spool.links.iter().find(|report| report.name == self.name)?;
+        if self.state == LinkState::Up {
+            return forecast.drain_seconds.get(&self.name).copied();
+        }
+
+        // There is no current rate, so use the rate after earlier outages.
         let max_rate = self.next_hops.iter().find_map(|next_hop| next_hop.max_rate);
-        let drain = |lines| match self.state {
-            LinkState::Up => forecast.drain_seconds.get(&self.name).copied(),
-            _ => Some(outages::drain_seconds(&self.name, lines, max_rate, outages)),
-        };
-        let drain_seconds = report.and_then(|report| drain(report.backlog.lines));
-        Self { since_ms: began.unwrap_or(self.since_ms), drain_seconds, ..self }
+        Some(outages::drain_seconds(&self.name, report.backlog.lines, max_rate, outages))
     }
 
     /// The state at `now` of the link to `next_hops`.
     pub(crate) fn of(watch: &LinkWatch, next_hops: &[NextHop], forecast: &Forecast, now: Wall) -> Self {
         let status = watch.status();
-        let failed = |(address, age)| FailedEndpoint { address, since_ms: now - age };
+        let failed_endpoints = status
+            .failed_endpoints
+            .into_iter()
+            .map(|(address, age)| FailedEndpoint { address, since_ms: now - age })
+            .collect();
+
+        let is_delivering = status.state == LinkState::Up || status.trickles;
+        let confirmed_per_second =
+            if is_delivering { forecast.confirmed_per_second(watch.name()) } else { 0.0 };
+
         Self {
             name: watch.name().to_owned(),
             state: status.state,
             since_ms: status.since,
             trickles: status.trickles,
             next_hops: next_hops.to_vec(),
-            failed_endpoints: status.failed_endpoints.into_iter().map(failed).collect(),
+            failed_endpoints,
             in_flight_batches: status.in_flight_batches,
             oldest_in_flight_ms: status.oldest_in_flight.map(|age| now - age),
             slow_metrics_per_second: status.slow_rate,
             left_out_metrics: status.left_out.map_or(0, |(metrics, _)| metrics),
-            left_out_ms: status.left_out.map(|(_, at)| at),
+            left_out_ms: status.left_out.map(|(_, skipped_at)| skipped_at),
             late_seconds: status.late_by.map(|age| age.as_secs()),
             last_error: status.last_error,
             fault: status.fault,
             reconnects: status.reconnects,
             confirmed_batches: status.confirmed_batches,
             confirmed_lines: status.confirmed_lines,
-            confirmed_per_second: if status.state == LinkState::Up || status.trickles {
-                forecast.confirmed_per_second(watch.name())
-            } else {
-                0.0
-            },
+            confirmed_per_second,
             drain_seconds: None,
             set_aside_batches: status.set_aside_batches,
         }
@@ -297,8 +328,12 @@ impl LinkShown {
 impl OutageShown {
     /// Attributes the losses to the outages. Both lists are sorted newest first.
     pub(crate) fn all(outages: Vec<Outage>, losses: &[Loss]) -> Vec<Self> {
-        let lost = outages::lost_lines(&outages, losses);
-        outages.into_iter().zip(lost).map(|(outage, lost_lines)| Self { outage, lost_lines }).collect()
+        let lost_per_outage = outages::lost_lines(&outages, losses);
+        outages
+            .into_iter()
+            .zip(lost_per_outage)
+            .map(|(outage, lost_lines)| Self { outage, lost_lines })
+            .collect()
     }
 }
 
@@ -308,23 +343,33 @@ impl ForecastShown {
         // The rates are too volatile for a forecast when a spool has only just started to fill.
         let has_backlog =
             spool.undelivered_since().is_some_and(|oldest| now.wall.since(oldest) >= FILLS_AFTER);
-        let is_filling = has_backlog || spool.needed_bytes() >= spool.limit_bytes / 10;
-        let drain = |name: &str| Some((name.to_owned(), whole(forecast.drain_seconds(name))?));
-        let links =
-            spool.links.iter().filter(|it| it.oldest_ms.is_none_or(|at| now.wall.since(at) >= DRAINS_AFTER));
+        let is_a_tenth_full = spool.needed_bytes() >= spool.limit_bytes / 10;
+        let full_seconds = if has_backlog || is_a_tenth_full {
+            whole(forecast.full_seconds()).filter(|&seconds| seconds < FILLS_WITHIN_SECONDS)
+        } else {
+            None
+        };
+
+        let mut drain_seconds = BTreeMap::new();
+        for link in &spool.links {
+            let is_recent = link.oldest_ms.is_some_and(|oldest| now.wall.since(oldest) < DRAINS_AFTER);
+            if !is_recent && let Some(seconds) = whole(forecast.drain_seconds(&link.name)) {
+                drain_seconds.insert(link.name.clone(), seconds);
+            }
+        }
+
         Self {
             full_since_ms: forecast.full_since().map(|since| now.to_wall(since)),
-            full_seconds: whole(forecast.full_seconds())
-                .filter(|seconds| is_filling && *seconds < FILLS_WITHIN_SECONDS),
+            full_seconds,
             holds_seconds: whole(forecast.lasts_seconds()),
-            drain_seconds: links.filter_map(|link| drain(&link.name)).collect(),
+            drain_seconds,
         }
     }
 }
 
-/// Truncates `text` to `chars_max` characters.
-pub(crate) fn cut(text: &str, chars_max: usize) -> String {
-    match text.char_indices().nth(chars_max) {
+/// Truncates `text` to `max_chars` characters.
+pub(crate) fn cut(text: &str, max_chars: usize) -> String {
+    match text.char_indices().nth(max_chars) {
         Some((end, _)) => format!("{}…", &text[..end]),
         None => text.to_owned(),
     }

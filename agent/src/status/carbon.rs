@@ -23,8 +23,9 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
 const RESPONSE_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// The range of each query. It is within the finest archive of the usual retentions.
 const HISTORY: &str = "3h";
-/// Counters are stale if they are missing for this long, and for three of their own intervals.
+/// Counters are stale if they are missing for this long, and for [`STALE_MISSED_INTERVALS`] of their own intervals.
 pub(super) const STALE_AFTER: Duration = Duration::from_secs(180);
+const STALE_MISSED_INTERVALS: usize = 3;
 /// How long drops, and instances that have stopped reporting, are shown.
 const SHOWN_FOR: Duration = Duration::from_secs(3600);
 /// A dropped metric may have waited this long in carbon's cache.
@@ -47,7 +48,8 @@ const COUNTERS: [Counter; 4] = [
     Counter {
         name: "errors",
         is_of_cache: true,
-        fix: "check the free space and the permissions of carbon's LOCAL_DATA_DIR, and remove any corrupt whisper file that its log names",
+        fix: "check the free space and the permissions of carbon's LOCAL_DATA_DIR, and remove any corrupt \
+              whisper file that its log names",
     },
     Counter {
         name: "cache.overflow",
@@ -117,14 +119,15 @@ struct PolledServer {
 }
 
 impl CarbonMonitor {
-    pub(crate) fn reconfigure(&self, webs: Vec<GraphiteWeb>) {
+    pub(crate) fn reconfigure(&self, configs: Vec<GraphiteWeb>) {
         let mut servers = self.servers.lock();
-        servers.retain(|server| webs.contains(&server.web));
-        for web in webs {
-            if servers.iter().all(|server| server.web != web) {
-                servers.push(PolledServer::new(web));
+        servers.retain(|server| configs.contains(&server.web));
+        for config in configs {
+            if servers.iter().all(|server| server.web != config) {
+                servers.push(PolledServer::new(config));
             }
         }
+
         self.reconfigured.notify_one();
     }
 
@@ -161,26 +164,32 @@ impl PolledServer {
         let series = match response {
             Ok(series) => series,
             Err(error) => {
-                return self.on_no_counters(format!("graphite-web cannot be queried: {error}"), now);
+                self.on_no_counters(format!("graphite-web cannot be queried: {error}"), now);
+                return;
             }
         };
+
         for counter in &COUNTERS {
-            if let Some(found) = drops(counter, &series, &self.web.prefix, now) {
-                self.record_drops(found);
+            if let Some(new_drops) = drops(counter, &series, &self.web.prefix, now) {
+                self.record_drops(new_drops);
             }
         }
 
-        let Some(stale) = stale_instances(&series, &self.web.prefix) else {
+        let Some(stale_caches) = stale_instances(&series, &self.web.prefix) else {
             let error = format!("graphite-web lacks the recent counters of {}.agents.*", self.web.prefix);
-            return self.on_no_counters(error, now);
+            self.on_no_counters(error, now);
+            return;
         };
+
         self.responded_at = Instant::now();
-        if let Some(instance) = stale.first() {
-            return self.set_error(format!("the counters of {instance} have stopped"), now);
+        if let Some(instance) = stale_caches.first() {
+            self.set_error(format!("the counters of {instance} have stopped"), now);
+            return;
         }
 
         self.counters.error = None;
-        if let Some(since) = self.missing_since.take()
+        let missing_since = self.missing_since.take();
+        if let Some(since) = missing_since
             && let Some(gap) = counter_gap(&series, since, now)
         {
             self.counters.gap = Some(gap);
@@ -188,12 +197,12 @@ impl PolledServer {
     }
 
     /// Drops stay listed even if a later response lacks them, because a coarse retention overwrites its latest count.
-    fn record_drops(&mut self, found: CarbonDrops) {
-        match self.counters.drops.iter_mut().find(|known| known.counter == found.counter) {
-            Some(known) => {
-                *known = CarbonDrops { first_ms: known.first_ms.min(found.first_ms), ..found };
+    fn record_drops(&mut self, new_drops: CarbonDrops) {
+        match self.counters.drops.iter_mut().find(|entry| entry.counter == new_drops.counter) {
+            Some(entry) => {
+                *entry = CarbonDrops { first_ms: entry.first_ms.min(new_drops.first_ms), ..new_drops };
             }
-            None => self.counters.drops.push(found),
+            None => self.counters.drops.push(new_drops),
         }
     }
 
@@ -220,13 +229,19 @@ async fn fetch(web: &GraphiteWeb) -> Result<Vec<Series>> {
     let url: Uri = url.parse()?;
 
     let authorization = passcode::authorization(web.login.as_deref(), web.passcode_file.as_deref()).await?;
-    let headers = Vec::from_iter(authorization.map(|value| ("authorization", value)));
-    let page = Box::pin(Page::open(&url, &headers, REQUEST_TIMEOUT, &TlsOnce::new(web.tls.clone()))).await?;
-    let json = page.text(RESPONSE_BYTES_MAX, Duration::ZERO).await?;
+    let mut headers = Vec::new();
+    if let Some(value) = authorization {
+        headers.push(("authorization", value));
+    }
+
+    let response =
+        Box::pin(Page::open(&url, &headers, REQUEST_TIMEOUT, &TlsOnce::new(web.tls.clone()))).await?;
+    let json = response.text(RESPONSE_BYTES_MAX, Duration::ZERO).await?;
     serde_json::from_str(&json).map_err(|_| anyhow!("the response is not from its render API"))
 }
 
 impl Series {
+    /// The instance name in a target such as `PREFIX.agents.INSTANCE.errors`.
     fn instance(&self, prefix: &str) -> &str {
         let path = self.target.strip_prefix(prefix).unwrap_or_default();
         path.split('.').nth(2).unwrap_or(&self.target)
@@ -235,16 +250,17 @@ impl Series {
     /// The age of the data point at `index`.
     fn age(&self, index: usize) -> Duration {
         let (_, newest) = self.datapoints[self.datapoints.len() - 1];
-        Duration::from_secs(newest.abs_diff(self.datapoints[index].1))
+        let (_, timestamp) = self.datapoints[index];
+        Duration::from_secs(newest.abs_diff(timestamp))
     }
 }
 
-fn series_of<'a>(counter: &Counter, all: &'a [Series]) -> impl Iterator<Item = &'a Series> {
-    all.iter().filter(|series| series.target.ends_with(counter.name))
+fn series_of<'a>(counter: &Counter, response: &'a [Series]) -> impl Iterator<Item = &'a Series> {
+    response.iter().filter(|series| series.target.ends_with(counter.name))
 }
 
 /// `None` if `counter` has not risen recently.
-fn drops(counter: &Counter, all: &[Series], prefix: &str, now: Wall) -> Option<CarbonDrops> {
+fn drops(counter: &Counter, response: &[Series], prefix: &str, now: Wall) -> Option<CarbonDrops> {
     let is_drop = |(value, _): &(Option<f64>, i64)| value.is_some_and(|count| count > 0.0);
     let mut drops = CarbonDrops {
         counter: counter.name.to_owned(),
@@ -254,13 +270,10 @@ fn drops(counter: &Counter, all: &[Series], prefix: &str, now: Wall) -> Option<C
         last_ms: Wall::EPOCH,
     };
 
-    for series in series_of(counter, all) {
+    for series in series_of(counter, response) {
         let points = &series.datapoints;
-        let (Some(mut first), Some(last)) =
-            (points.iter().position(is_drop), points.iter().rposition(is_drop))
-        else {
-            continue;
-        };
+        let Some(mut first) = points.iter().position(is_drop) else { continue };
+        let Some(last) = points.iter().rposition(is_drop) else { continue };
         if series.age(last) >= SHOWN_FOR {
             continue;
         }
@@ -274,52 +287,69 @@ fn drops(counter: &Counter, all: &[Series], prefix: &str, now: Wall) -> Option<C
         drops.instances.push(series.instance(prefix).to_owned());
     }
 
+    if drops.instances.is_empty() {
+        return None;
+    }
     drops.instances.dedup();
-    (!drops.instances.is_empty()).then_some(drops)
+    Some(drops)
 }
 
 /// The earliest gap after `since` in the counters of a cache that has resumed writing them.
-fn counter_gap(all: &[Series], since: Wall, now: Wall) -> Option<CounterGap> {
+fn counter_gap(response: &[Series], since: Wall, now: Wall) -> Option<CounterGap> {
+    let cache_series = COUNTERS
+        .iter()
+        .filter(|counter| counter.is_of_cache)
+        .flat_map(|counter| series_of(counter, response));
+
     let mut gaps = Vec::new();
-    for series in
-        COUNTERS.iter().filter(|counter| counter.is_of_cache).flat_map(|counter| series_of(counter, all))
-    {
+    for series in cache_series {
         let mut missing_from = None;
         for (index, (value, _)) in series.datapoints.iter().enumerate() {
             let time = now - series.age(index);
             if value.is_none() {
                 missing_from.get_or_insert(time.max(since));
-            } else if let Some(first_ms) = missing_from.take()
+                continue;
+            }
+
+            if let Some(first_ms) = missing_from
                 && time.since(first_ms) >= STALE_AFTER
             {
                 gaps.push(CounterGap { first_ms, last_ms: time });
             }
+            missing_from = None;
         }
     }
+
     gaps.into_iter().min_by_key(|gap| gap.first_ms)
 }
 
 /// The caches whose counters have recently stopped. `None` if no cache has a recent value for one of the counters.
-fn stale_instances<'a>(all: &'a [Series], prefix: &str) -> Option<BTreeSet<&'a str>> {
-    let mut stale = BTreeSet::new();
+fn stale_instances<'a>(response: &'a [Series], prefix: &str) -> Option<BTreeSet<&'a str>> {
+    let mut stale_caches = BTreeSet::new();
     for counter in COUNTERS.iter().filter(|counter| counter.is_of_cache) {
         let mut has_recent_value = false;
-        for series in series_of(counter, all) {
-            let latest = series.datapoints.iter().rposition(|(value, _)| value.is_some());
+        for series in series_of(counter, response) {
+            let Some(latest) = series.datapoints.iter().rposition(|(value, _)| value.is_some()) else {
+                continue;
+            };
+
             // An instance that stopped long ago has been retired.
-            let Some(latest) = latest.filter(|&index| series.age(index) < SHOWN_FOR) else { continue };
+            if series.age(latest) >= SHOWN_FOR {
+                continue;
+            }
             has_recent_value = true;
 
             let missed_intervals = series.datapoints.len() - 1 - latest;
-            if missed_intervals >= 3 && series.age(latest) >= STALE_AFTER {
-                stale.insert(series.instance(prefix));
+            if missed_intervals >= STALE_MISSED_INTERVALS && series.age(latest) >= STALE_AFTER {
+                stale_caches.insert(series.instance(prefix));
             }
         }
+
         if !has_recent_value {
             return None;
         }
     }
-    Some(stale)
+    Some(stale_caches)
 }
 
 #[cfg(test)]
@@ -335,9 +365,10 @@ mod tests {
 
     /// The counters of one cache. Each character of `values` is a minute, with `.` for a missing value.
     fn cache(instance: &str, values: &str) -> Vec<Series> {
-        let datapoints = Vec::from_iter(
-            values.chars().map(|value| value.to_digit(10).map(f64::from)).zip((0..).step_by(60)),
-        );
+        let timestamps = (0..).step_by(60);
+        let datapoints: Vec<_> =
+            values.chars().map(|value| value.to_digit(10).map(f64::from)).zip(timestamps).collect();
+
         let series = |counter: &Counter| Series {
             target: format!("eu.carbon.agents.{instance}.{}", counter.name),
             datapoints: datapoints.clone(),
@@ -382,9 +413,12 @@ mod tests {
 
     #[test]
     fn the_affected_range_includes_the_minutes_without_counters() {
-        let found = drops(&COUNTERS[1], &cache("host-a", "00...700."), "eu.carbon", NOW).unwrap();
-        assert_eq!(found.instances, ["host-a"]);
-        assert_eq!((found.first_ms, found.last_ms), (NOW - MINUTE * 6 - CACHED_FOR, NOW - MINUTE * 3));
+        let error_drops = drops(&COUNTERS[1], &cache("host-a", "00...700."), "eu.carbon", NOW).unwrap();
+        assert_eq!(error_drops.instances, ["host-a"]);
+        assert_eq!(
+            (error_drops.first_ms, error_drops.last_ms),
+            (NOW - MINUTE * 6 - CACHED_FOR, NOW - MINUTE * 3)
+        );
 
         for values in ["", "000.", &format!("7{}", "0".repeat(60))] {
             assert_eq!(drops(&COUNTERS[1], &cache("host-a", values), "eu.carbon", NOW), None);
@@ -394,11 +428,11 @@ mod tests {
     #[test]
     fn counters_are_stale_after_three_minutes_until_their_instance_counts_as_retired() {
         let retired = || cache("retired", &format!("0{}", ".".repeat(60)));
-        let all = Vec::from_iter(
-            [cache("current", "00.."), cache("stale", "0..."), retired()].into_iter().flatten(),
-        );
+        let mut response = cache("current", "00..");
+        response.extend(cache("stale", "0..."));
+        response.extend(retired());
 
-        assert_eq!(stale_instances(&all, "eu.carbon"), Some(["stale"].into()));
+        assert_eq!(stale_instances(&response, "eu.carbon"), Some(["stale"].into()));
         assert_eq!(stale_instances(&retired(), "eu.carbon"), None);
     }
 }

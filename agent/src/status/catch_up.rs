@@ -10,11 +10,18 @@ use crate::delivery::watermark::{CompleteShown, LATE_AFTER, SiteState};
 
 /// Fills in each late site's missing ETA with the drain time from the blocking node's health report.
 pub(super) fn apply(sites: &mut [CompleteShown], reports: &[Health], now: Wall) {
-    for site in sites.iter_mut().filter(|it| it.state <= SiteState::Behind && it.eta_seconds.is_none()) {
-        let report = reports.iter().find(|it| Some(&it.name) == site.blocked_at.as_ref());
-        site.eta_seconds =
-            report.filter(|it| now.since(it.now_ms) < LATE_AFTER).and_then(|it| it.drain_seconds);
-        if site.eta_seconds.is_some() {
+    for site in sites {
+        let is_late = matches!(site.state, SiteState::Stalled | SiteState::Behind);
+        if !is_late || site.eta_seconds.is_some() {
+            continue;
+        }
+
+        let Some(blocking_node) = &site.blocked_at else { continue };
+        let Some(report) = reports.iter().find(|report| report.name == *blocking_node) else { continue };
+
+        let is_fresh = now.since(report.now_ms) < LATE_AFTER;
+        if is_fresh && let Some(seconds) = report.drain_seconds {
+            site.eta_seconds = Some(seconds);
             site.state = SiteState::Behind;
         }
     }
@@ -26,20 +33,19 @@ mod tests {
 
     #[test]
     fn only_a_fresh_report_of_a_shrinking_backlog_ends_a_stall() {
-        let rated = |age_seconds: i64, drain_seconds| {
+        let rate_site = |age_seconds: i64, drain_seconds| {
             let mut sites = [CompleteShown {
                 state: SiteState::Stalled,
                 blocked_at: Some("sa".into()),
                 ..CompleteShown::default()
             }];
-            apply(
-                &mut sites,
-                &[Health { name: "sa".into(), drain_seconds, ..Health::default() }],
-                Wall(age_seconds * 1000),
-            );
+            let report = Health { name: "sa".into(), drain_seconds, ..Health::default() };
+            apply(&mut sites, &[report], Wall(age_seconds * 1000));
             (sites[0].state, sites[0].eta_seconds)
         };
-        assert_eq!(rated(30, Some(600)), (SiteState::Behind, Some(600)));
-        assert_eq!([rated(120, Some(600)), rated(30, None)], [(SiteState::Stalled, None); 2]);
+
+        assert_eq!(rate_site(30, Some(600)), (SiteState::Behind, Some(600)));
+        assert_eq!(rate_site(120, Some(600)), (SiteState::Stalled, None));
+        assert_eq!(rate_site(30, None), (SiteState::Stalled, None));
     }
 }

@@ -6,7 +6,7 @@ mod growth;
 use std::collections::HashMap;
 use std::time::Duration;
 
-use forwarder::{Reading, Steady};
+use forwarder::{Reading, Steady, Wall};
 use spool::{DropReason, LinkReport, Report};
 
 use growth::{Growth, Size};
@@ -15,6 +15,9 @@ use growth::{Growth, Size};
 const KEPT_AFTER_A_MINUTE: f64 = 0.37;
 /// Decay per day of the exponential moving average of the ingest rate.
 const KEPT_AFTER_A_DAY: f64 = 0.37;
+
+const SECONDS_PER_MINUTE: f64 = 60.0;
+const SECONDS_PER_DAY: f64 = 86_400.0;
 
 /// How long a spool counts as full after its limit has dropped metrics.
 const DROPPING: Duration = Duration::from_secs(60);
@@ -58,60 +61,81 @@ struct DayAverage {
 }
 
 impl Forecast {
-    /// Updates the rates with a report taken at `now`. `confirmed` contains the lines confirmed on each link since
+    /// Updates the rates with a report taken at `now`. `confirmed_by_link` contains the lines confirmed on each link since
     /// startup.
     pub(crate) fn take<'a>(
         &mut self,
         report: &Report,
-        confirmed: impl IntoIterator<Item = (&'a str, u64)>,
+        confirmed_by_link: impl IntoIterator<Item = (&'a str, u64)>,
         now: Reading,
     ) {
-        // Set-aside batches have no age in the report.
-        let has_set_aside = report.links.iter().any(|link| link.aside.lines > 0);
-        let backlog_age = report.undelivered_since().map_or(Duration::ZERO, |oldest| now.wall.since(oldest));
-        let (backlog_age, now) = (if has_set_aside { Duration::MAX } else { backlog_age }, now.steady());
-        let seconds = self.taken_at.replace(now).map(|taken| now.since(taken).as_secs_f64());
-        if seconds == Some(0.0) {
+        let backlog_age = oldest_metric_age(report, now.wall);
+        let now = now.steady();
+
+        let elapsed_seconds = self.taken_at.map(|updated_at| now.since(updated_at).as_secs_f64());
+        self.taken_at = Some(now);
+        if elapsed_seconds == Some(0.0) {
             return;
         }
-        let is_full = report.is_full || self.is_dropping(report, now);
-        self.full_since = is_full.then(|| self.full_since.unwrap_or(now));
+
+        self.update_full_since(report, now);
+        self.update_growth(report, backlog_age, now);
+        self.room_bytes = report.free_bytes() as f64;
+        self.accepted_bytes.take(report.accepted.file_bytes() as f64, elapsed_seconds);
+
+        for link in &report.links {
+            // A renamed link starts with a backlog.
+            let amount = link.backlog.lines as f64;
+            let rate = self.backlogs.entry(link.name.clone()).or_insert(Rate { amount, per_second: 0.0 });
+            rate.take(amount, elapsed_seconds);
+        }
+
+        for (link, lines) in confirmed_by_link {
+            let amount = lines as f64;
+            let rate = self.confirmed.entry(link.to_owned()).or_default();
+            // A reload resets the counter.
+            if amount < rate.amount {
+                rate.amount = 0.0;
+            }
+            rate.take(amount, elapsed_seconds);
+        }
+    }
+
+    fn update_full_since(&mut self, report: &Report, now: Steady) {
+        if !report.is_full {
+            self.record_drops(report, now);
+        }
+
+        // With `drop_oldest` each drop frees space, so the size alone does not show that the spool is full.
+        let is_dropping = self.dropped_at.is_some_and(|dropped_at| now.since(dropped_at) < DROPPING);
+        if report.is_full || is_dropping {
+            self.full_since.get_or_insert(now);
+        } else {
+            self.full_since = None;
+        }
+    }
+
+    /// Records whether the spool limit has caused further drops.
+    fn record_drops(&mut self, report: &Report, now: Steady) {
+        let dropped_lines = report.links.iter().map(|link| link.dropped(DropReason::SpoolLimit).lines).sum();
+        if self.dropped_lines.is_some_and(|previous| dropped_lines > previous) {
+            self.dropped_at = Some(now);
+        }
+        self.dropped_lines = Some(dropped_lines);
+    }
+
+    fn update_growth(&mut self, report: &Report, backlog_age: Duration, now: Steady) {
         let used_bytes = report.needed_bytes();
         self.used_bytes = used_bytes as f64;
+
         let undelivered_lines = report.unsent_lines() + report.unacknowledged_lines();
         let size = Size { at: now, bytes: used_bytes, undelivered_lines };
         if has_replayed(&self.previous, report) {
             self.growth.ignore_step_to(size);
         }
         self.growth.record(size, backlog_age);
+
         self.previous.clone_from(report);
-
-        self.room_bytes = report.free_bytes() as f64;
-        self.accepted_bytes.take(report.accepted.file_bytes() as f64, seconds);
-        for link in &report.links {
-            // A renamed link starts with a backlog.
-            let amount = link.backlog.lines as f64;
-            self.backlogs
-                .entry(link.name.clone())
-                .or_insert(Rate { amount, per_second: 0.0 })
-                .take(amount, seconds);
-        }
-        for (link, lines) in confirmed {
-            let (rate, lines) = (self.confirmed.entry(link.to_owned()).or_default(), lines as f64);
-            // A reload resets the counter.
-            rate.amount = if lines < rate.amount { 0.0 } else { rate.amount };
-            rate.take(lines, seconds);
-        }
-    }
-
-    /// Whether the spool limit caused drops within the last minute. With `drop_oldest` each drop frees space, so the
-    /// size alone does not show it.
-    fn is_dropping(&mut self, report: &Report, now: Steady) -> bool {
-        let dropped = report.links.iter().map(|link| link.dropped(DropReason::SpoolLimit).lines).sum();
-        if self.dropped_lines.replace(dropped).is_some_and(|before| dropped > before) {
-            self.dropped_at = Some(now);
-        }
-        self.dropped_at.is_some_and(|at| now.since(at) < DROPPING)
     }
 
     /// When the spool became full.
@@ -121,30 +145,32 @@ impl Forecast {
 
     /// Seconds until the spool is full; infinite if it is not filling.
     pub(crate) fn full_seconds(&self) -> f64 {
-        match self.growth.bytes_per_second() {
-            _ if self.full_since.is_some() || self.taken_at.is_some() && self.room_bytes == 0.0 => 0.0,
-            rate if rate > 0.0 => self.room_bytes / rate,
-            _ => f64::INFINITY,
+        let has_no_free_space = self.taken_at.is_some() && self.room_bytes == 0.0;
+        if self.full_since.is_some() || has_no_free_space {
+            return 0.0;
         }
+
+        let rate = self.growth.bytes_per_second();
+        if rate > 0.0 { self.room_bytes / rate } else { f64::INFINITY }
     }
 
     /// Seconds for which an empty spool could buffer all incoming metrics, at the average rate of the last day.
     /// Infinite if no metrics arrive.
     pub(crate) fn lasts_seconds(&self) -> f64 {
-        match self.accepted_bytes.per_second() {
-            0.0 => f64::INFINITY,
-            rate => (self.used_bytes + self.room_bytes) / rate,
-        }
+        let capacity_bytes = self.used_bytes + self.room_bytes;
+        let rate = self.accepted_bytes.per_second();
+        if rate == 0.0 { f64::INFINITY } else { capacity_bytes / rate }
     }
 
     /// Seconds until the backlog of `link` is drained; infinite if it is not shrinking.
     pub(crate) fn drain_seconds(&self, link: &str) -> f64 {
         let backlog = self.backlogs.get(link).copied().unwrap_or_default();
-        match backlog.per_second {
-            _ if backlog.amount == 0.0 => 0.0,
-            rate if rate < 0.0 => backlog.amount / -rate,
-            _ => f64::INFINITY,
+        if backlog.amount == 0.0 {
+            return 0.0;
         }
+
+        let drain_rate = -backlog.per_second;
+        if drain_rate > 0.0 { backlog.amount / drain_rate } else { f64::INFINITY }
     }
 
     /// Lines confirmed per second on `link`.
@@ -153,36 +179,54 @@ impl Forecast {
     }
 }
 
+/// The age of the oldest undelivered metric. Zero if there is none.
+fn oldest_metric_age(report: &Report, now: Wall) -> Duration {
+    // Set-aside batches have no age in the report.
+    if report.links.iter().any(|link| link.aside.lines > 0) {
+        return Duration::MAX;
+    }
+
+    report.undelivered_since().map_or(Duration::ZERO, |oldest| now.since(oldest))
+}
+
 /// Whether held metrics have returned to a backlog between two reports. That does not continue, unlike ingestion.
 fn has_replayed(before: &Report, after: &Report) -> bool {
-    let accepted = after.accepted.lines - before.accepted.lines;
-    let undelivered = |link: &LinkReport| link.backlog.lines + link.unacknowledged.lines;
-    before.links.iter().zip(&after.links).any(|(before, after)| {
-        after.held.lines < before.held.lines && undelivered(after) - undelivered(before) > accepted
+    let accepted_lines = after.accepted.lines - before.accepted.lines;
+    let undelivered_lines = |link: &LinkReport| link.backlog.lines + link.unacknowledged.lines;
+
+    before.links.iter().zip(&after.links).any(|(link_before, link_after)| {
+        let holds_less = link_after.held.lines < link_before.held.lines;
+        let growth = undelivered_lines(link_after) - undelivered_lines(link_before);
+        holds_less && growth > accepted_lines
     })
 }
 
 impl Rate {
-    /// Sets the amount and updates the rate. `seconds` is the time since the previous update, if any.
-    fn take(&mut self, amount: f64, seconds: Option<f64>) {
-        if let Some(seconds) = seconds {
-            let kept = KEPT_AFTER_A_MINUTE.powf(seconds / 60.0);
-            self.per_second = self.per_second * kept + (amount - self.amount) / seconds * (1.0 - kept);
+    /// Sets the amount and updates the rate. `elapsed_seconds` is the time since the previous update, if any.
+    fn take(&mut self, amount: f64, elapsed_seconds: Option<f64>) {
+        if let Some(seconds) = elapsed_seconds {
+            let decay = KEPT_AFTER_A_MINUTE.powf(seconds / SECONDS_PER_MINUTE);
+            let current_rate = (amount - self.amount) / seconds;
+            self.per_second = self.per_second * decay + current_rate * (1.0 - decay);
         }
         self.amount = amount;
     }
 }
 
 impl DayAverage {
-    /// Sets the total. `seconds` is the time since the previous update, if any.
-    fn take(&mut self, total: f64, seconds: Option<f64>) {
-        let before = self.total.replace(total);
-        if let (Some(before), Some(seconds)) = (before, seconds) {
-            let kept = KEPT_AFTER_A_DAY.powf(seconds / 86_400.0);
+    /// Sets the total. `elapsed_seconds` is the time since the previous update, if any.
+    fn take(&mut self, total: f64, elapsed_seconds: Option<f64>) {
+        if let Some(previous_total) = self.total
+            && let Some(seconds) = elapsed_seconds
+        {
             // The total resets when a corrupt spool file is replaced.
-            self.came = self.came * kept + (total - before).max(0.0);
-            self.seconds = self.seconds * kept + seconds;
+            let increase = (total - previous_total).max(0.0);
+
+            let decay = KEPT_AFTER_A_DAY.powf(seconds / SECONDS_PER_DAY);
+            self.came = self.came * decay + increase;
+            self.seconds = self.seconds * decay + seconds;
         }
+        self.total = Some(total);
     }
 
     fn per_second(&self) -> f64 {
@@ -200,7 +244,7 @@ mod tests {
     const LIMIT_BYTES: u64 = 1_292_653;
 
     fn at(ms: i64) -> Reading {
-        Reading { wall: forwarder::Wall(ms), stepped: forwarder::Offset(0) }
+        Reading { wall: Wall(ms), stepped: forwarder::Offset(0) }
     }
 
     fn report(used_bytes: u64, backlog_lines: i64) -> Report {
@@ -210,16 +254,16 @@ mod tests {
     }
 
     /// Feeds one report per second for ten minutes.
-    fn after_ten_minutes(used: impl Fn(u64) -> u64, backlog: impl Fn(i64) -> i64) -> Forecast {
+    fn after_ten_minutes(used_bytes: impl Fn(u64) -> u64, backlog: impl Fn(i64) -> i64) -> Forecast {
         let mut forecast = Forecast::default();
         for second in 0..=600_i64 {
-            forecast.take(&report(used(second.unsigned_abs()), backlog(second)), [], at(second * 1000));
+            forecast.take(&report(used_bytes(second.unsigned_abs()), backlog(second)), [], at(second * 1000));
         }
         forecast
     }
 
-    fn is_about(found: f64, expected: f64) -> bool {
-        (found - expected).abs() <= expected * 0.05
+    fn is_about(actual: f64, expected: f64) -> bool {
+        (actual - expected).abs() <= expected * 0.05
     }
 
     #[test]
@@ -242,6 +286,7 @@ mod tests {
             }
             forecast.full_seconds()
         });
+
         assert_eq!(alone, f64::INFINITY);
         assert!(is_about(shared, 400.0), "{shared}");
     }
@@ -257,6 +302,7 @@ mod tests {
             } else {
                 report.links[0].backlog = batches;
             }
+
             forecast.take(&report, [], at(second * 1000));
             assert_eq!(forecast.full_seconds(), f64::INFINITY);
         }
@@ -269,6 +315,7 @@ mod tests {
             let report = Report { disk_room_bytes: Some(50_000), ..report(1000 * second, 0) };
             forecast.take(&report, [], at(second.cast_signed() * 1000));
         }
+
         assert!(is_about(forecast.full_seconds(), 50.0), "{}", forecast.full_seconds());
     }
 
@@ -276,11 +323,13 @@ mod tests {
     fn the_spool_lasts_as_long_as_the_average_rate_of_the_day_allows() {
         let mut forecast = Forecast::default();
         assert_eq!(forecast.lasts_seconds(), f64::INFINITY);
+
         for second in 0..=600 {
             // Everything arrives in the first minute.
             let accepted = Amount { bytes: 1000 * second.min(60), ..Amount::default() };
             forecast.take(&Report { accepted, ..report(0, 0) }, [], at(second * 1000));
         }
+
         // A stored byte takes 1.3 bytes in the file.
         assert!(is_about(forecast.lasts_seconds(), 10_000.0 / 1.3), "{}", forecast.lasts_seconds());
     }
@@ -288,9 +337,10 @@ mod tests {
     #[test]
     fn a_link_shows_how_fast_it_is() {
         let mut forecast = Forecast::default();
-        (0..=600).for_each(|second| {
-            forecast.take(&report(0, 0), [("eu", 70 * second)], at(second.cast_signed() * 1000))
-        });
+        for second in 0..=600 {
+            forecast.take(&report(0, 0), [("eu", 70 * second)], at(second.cast_signed() * 1000));
+        }
+
         assert!(is_about(forecast.confirmed_per_second("eu"), 70.0));
         assert_eq!(forecast.confirmed_per_second("us"), 0.0);
     }
@@ -306,6 +356,7 @@ mod tests {
         let mut forecast = Forecast::default();
         forecast.take(&Report { is_full: true, ..report(900_000, 0) }, [], at(0));
         assert_eq!(forecast.full_seconds(), 0.0);
+
         forecast.take(&report(800_000, 0), [], at(1000));
         assert_eq!(forecast.full_seconds(), f64::INFINITY);
     }
@@ -320,6 +371,7 @@ mod tests {
             forecast.take(&report, [], now_ms);
             forecast.full_seconds()
         };
+
         assert_eq!(full_seconds_after(500, at(0)), f64::INFINITY, "dropped before this start");
         assert_eq!(full_seconds_after(501, at(1000)), 0.0);
         assert_eq!(full_seconds_after(501, at(60_000)), 0.0);
@@ -336,13 +388,15 @@ mod tests {
 
     #[test]
     fn metrics_that_wait_for_their_receipt_show_no_time_to_drain() {
-        let (forecast, now) =
-            (after_ten_minutes(|_| 0, |second| 900 - second), forwarder::Clock::system().read());
+        let forecast = after_ten_minutes(|_| 0, |second| 900 - second);
+        let now = forwarder::Clock::system().read();
+
         let is_shown = [5, 15].map(|age| {
             let mut report = report(0, 300);
             report.links[0].oldest_ms = Some(now.wall - Duration::from_secs(age));
             crate::status::ForecastShown::of(&forecast, &report, now).drain_seconds.contains_key("eu")
         });
+
         assert_eq!(is_shown, [false, true]);
     }
 
@@ -351,6 +405,7 @@ mod tests {
         let mut forecast = after_ten_minutes(|_| 0, |second| 100_000 - 100 * second);
         forecast.take(&report(0, 40_000), [], at(0));
         forecast.take(&report(0, 39_900), [], at(1000));
+
         assert!(is_about(forecast.drain_seconds("eu"), 399.0));
     }
 }

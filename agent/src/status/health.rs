@@ -11,7 +11,6 @@ use spool::Report;
 
 use crate::delivery::watermark::LATE_AFTER;
 use crate::status::problem::{Problem, Severity, Subject, Tense};
-use crate::status::topology_file::TopologyShown;
 use crate::status::{ForecastShown, LinkShown, Status, cut};
 
 const PROBLEMS_MAX: usize = 5;
@@ -19,6 +18,8 @@ const NAME_CHARS_MAX: usize = 200;
 const TEXT_CHARS_MAX: usize = 500;
 /// The reporting interval while the set of problems is unchanged.
 const TOLD_EVERY: Duration = Duration::from_secs(30);
+/// A backlog that takes longer to drain does not count as catching up.
+const DRAIN_SECONDS_MAX: u64 = 24 * 3600;
 
 /// A node's health report, as sent on the wire and shown in the receiver's `/status.json`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -42,6 +43,7 @@ pub(crate) struct Health {
     pub(crate) problems: Vec<ToldProblem>,
 }
 
+/// A problem in a health report.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ToldProblem {
     #[serde(flatten)]
@@ -55,79 +57,100 @@ pub(crate) struct ToldProblem {
 #[derive(Debug, Default)]
 pub(super) struct HealthTeller {
     told_at: Option<Steady>,
+    /// The problems in the last report.
     told: Vec<(Severity, Subject)>,
+}
+
+impl ToldProblem {
+    fn new(problem: &Problem, links: &[LinkShown]) -> Self {
+        let mut next_hop_names = Vec::new();
+        if let Subject::Link(name) = &problem.subject
+            && problem.tense == Tense::Present
+            && let Some(link) = links.iter().find(|link| link.name == *name && link.state.is_failing())
+        {
+            for next_hop in &link.next_hops {
+                // A failover list has one name per node.
+                next_hop_names.extend(next_hop.name.split(',').map(str::to_owned));
+            }
+        }
+
+        Self { problem: problem.clone(), ends_at: next_hop_names }
+    }
+}
+
+fn belongs_in_health_report(problem: &Problem) -> bool {
+    // The receivers know better whether they are consuming, and which topology they run.
+    let is_known_to_receiver =
+        matches!((&problem.subject, problem.tense), (Subject::Queue(_), Tense::Present) | (Subject::Mesh, _));
+    problem.severity != Severity::Info && !is_known_to_receiver
 }
 
 impl Health {
     fn of(status: &Status) -> Self {
-        let told = |problem: &Problem| {
-            let fails = |name: &String| {
-                status.links.iter().find(|link| link.name == *name && link.state.is_failing())
-            };
-            let link = if let (Subject::Link(name), Tense::Present) = (&problem.subject, problem.tense) {
-                fails(name)
-            } else {
-                None
-            };
-            let ends = link
-                .into_iter()
-                .flat_map(|link| &link.next_hops)
-                .flat_map(|next_hop| next_hop.name.split(','));
-            ToldProblem { problem: problem.clone(), ends_at: ends.map(str::to_owned).collect() }
-        };
-        // The receivers know better whether they are consuming, and which topology they run.
-        let is_news = |it: &&Problem| {
-            !matches!((&it.subject, it.tense), (Subject::Queue(_), Tense::Present) | (Subject::Mesh, _))
-        };
-        let problems = status.problems.iter().filter(|it| it.severity != Severity::Info).filter(is_news);
-        let TopologyShown { fingerprint, loaded_ms, .. } = status.topology.clone().unwrap_or_default();
+        let problems = status
+            .problems
+            .iter()
+            .filter(|problem| belongs_in_health_report(problem))
+            .map(|problem| ToldProblem::new(problem, &status.links))
+            .collect();
+        let certificate_expiry_seconds =
+            status.certificates.iter().filter_map(|certificate| certificate.expiry_seconds).min();
+        let topology = status.topology.as_ref();
+
         let health = Self {
             name: status.name.clone(),
             version: status.version.clone(),
             now_ms: status.now_ms,
-            topology: status.topology.is_some().then_some(fingerprint),
-            loaded_ms,
+            topology: topology.map(|topology| topology.fingerprint.clone()),
+            loaded_ms: topology.map(|topology| topology.loaded_ms).unwrap_or_default(),
             full_seconds: status.forecast.full_seconds,
             drain_seconds: drain_seconds(&status.spool, &status.forecast, &status.links, status.now_ms),
             disk_room_bytes: status.spool.disk_room_bytes,
-            certificate_expiry_seconds: status.certificates.iter().filter_map(|it| it.expiry_seconds).min(),
-            problems: problems.map(told).collect(),
+            certificate_expiry_seconds,
+            problems,
         };
         health.bounded()
     }
 
-    /// Parses the report `told`, which the peer `name` sent to the node `own`.
-    pub(super) fn read(name: String, told: &[u8], own: &str) -> Option<Self> {
-        let mut health = Self { name, ..serde_json::from_slice(told).ok()? };
-        health.problems.retain(|it| !it.ends_at.iter().any(|end| end == own));
+    /// Parses the report that the peer `sender` sent to the node `receiver`.
+    pub(super) fn read(sender: String, json: &[u8], receiver: &str) -> Option<Self> {
+        let mut health: Self = serde_json::from_slice(json).ok()?;
+        health.name = sender;
+
+        // The report has arrived, so the link to the receiver is no longer failing.
+        health.problems.retain(|entry| !entry.ends_at.iter().any(|next_hop| next_hop == receiver));
         Some(health.validated())
     }
 
     /// Makes a report from another node safe to show.
     pub(crate) fn validated(self) -> Self {
         let mut health = self.bounded();
-        health.problems.iter_mut().for_each(|it| it.problem = it.problem.of_health_report(TEXT_CHARS_MAX));
+        for entry in &mut health.problems {
+            entry.problem = entry.problem.of_health_report(TEXT_CHARS_MAX);
+        }
         health
     }
 
     /// Limits the number of problems and the length of each text.
-    fn bounded(self) -> Self {
-        let problem = |it: ToldProblem| ToldProblem { problem: it.problem.cut(TEXT_CHARS_MAX), ..it };
-        Self {
-            version: cut(&self.version, NAME_CHARS_MAX),
-            topology: self.topology.map(|it| cut(&it, NAME_CHARS_MAX)),
-            problems: self.problems.into_iter().take(PROBLEMS_MAX).map(problem).collect(),
-            ..self
+    fn bounded(mut self) -> Self {
+        self.version = cut(&self.version, NAME_CHARS_MAX);
+        self.topology = self.topology.map(|fingerprint| cut(&fingerprint, NAME_CHARS_MAX));
+
+        self.problems.truncate(PROBLEMS_MAX);
+        for entry in &mut self.problems {
+            entry.problem = entry.problem.cut(TEXT_CHARS_MAX);
         }
+        self
     }
 
     /// Serializes the report, omitting the least severe problems until it fits in a header.
     fn into_json(mut self) -> Option<Bytes> {
         loop {
-            match serde_json::to_vec(&self).ok()? {
-                json if json.len() <= HEALTH_BYTES_MAX => return Some(json.into()),
-                _ => self.problems.pop()?,
-            };
+            let json = serde_json::to_vec(&self).ok()?;
+            if json.len() <= HEALTH_BYTES_MAX {
+                return Some(json.into());
+            }
+            self.problems.pop()?;
         }
     }
 }
@@ -136,19 +159,23 @@ impl HealthTeller {
     /// The health report for `status`, if the problems have changed or the periodic report is due.
     pub(super) fn news(&mut self, status: &Status, now: Steady) -> Option<Bytes> {
         let health = Health::of(status);
-        let problems = Vec::from_iter(
-            health.problems.iter().map(|it| (it.problem.severity, it.problem.subject.clone())),
-        );
-        if problems == self.told && self.told_at.is_some_and(|at| now.since(at) < TOLD_EVERY) {
+        let problems: Vec<_> = health
+            .problems
+            .iter()
+            .map(|entry| (entry.problem.severity, entry.problem.subject.clone()))
+            .collect();
+
+        let has_changed = problems != self.told;
+        let is_due = self.told_at.is_none_or(|sent_at| now.since(sent_at) >= TOLD_EVERY);
+        if !has_changed && !is_due {
             return None;
         }
-        (self.told_at, self.told) = (Some(now), problems);
+
+        self.told_at = Some(now);
+        self.told = problems;
         health.into_json()
     }
 }
-
-/// A backlog that takes longer to drain does not count as catching up.
-const DRAIN_SECONDS_MAX: u64 = 24 * 3600;
 
 /// The time until all old backlogs of a node have drained. `None` if there are none, or if one is not shrinking.
 pub(super) fn drain_seconds(
@@ -157,11 +184,21 @@ pub(super) fn drain_seconds(
     links: &[LinkShown],
     now: Wall,
 ) -> Option<u64> {
-    let is_failing = links.iter().any(|link| link.state.is_failing());
-    let mut old = spool.links.iter().filter(|it| it.oldest_ms.is_some_and(|at| now.since(at) >= LATE_AFTER));
-    let longest =
-        old.try_fold(0, |longest, link| Some(longest.max(*forecast.drain_seconds.get(&link.name)?)));
-    longest.filter(|seconds| !is_failing && (1..DRAIN_SECONDS_MAX).contains(seconds))
+    if links.iter().any(|link| link.state.is_failing()) {
+        return None;
+    }
+
+    let mut max_seconds = 0;
+    for link in &spool.links {
+        let is_old = link.oldest_ms.is_some_and(|oldest| now.since(oldest) >= LATE_AFTER);
+        if is_old {
+            let seconds = *forecast.drain_seconds.get(&link.name)?;
+            max_seconds = max_seconds.max(seconds);
+        }
+    }
+
+    let is_catching_up = (1..DRAIN_SECONDS_MAX).contains(&max_seconds);
+    if is_catching_up { Some(max_seconds) } else { None }
 }
 
 #[cfg(test)]
@@ -180,9 +217,9 @@ mod tests {
     }
 
     fn subjects_at(node: &str, status: &Status) -> Vec<String> {
-        let told = HealthTeller::default().news(status, Steady(0)).unwrap();
-        let health = Health::read("dmz".to_owned(), &told, node).unwrap();
-        health.problems.iter().map(|it| it.problem.subject.to_string()).collect()
+        let json = HealthTeller::default().news(status, Steady(0)).unwrap();
+        let health = Health::read("dmz".to_owned(), &json, node).unwrap();
+        health.problems.iter().map(|entry| entry.problem.subject.to_string()).collect()
     }
 
     #[test]
@@ -199,10 +236,16 @@ mod tests {
 
     #[test]
     fn a_new_problem_is_reported_immediately_and_health_twice_per_minute() {
-        let mut teller = HealthTeller::default();
-        let mut is_told =
-            |subjects, second: i64| teller.news(&having(subjects, "bad"), Steady(second * 1000)).is_some();
-        assert!(is_told(&[], 0) && !is_told(&[], 29) && is_told(&[], 30));
-        assert!(is_told(&["spool"], 31) && !is_told(&["spool"], 32) && is_told(&[], 33));
+        let mut reporter = HealthTeller::default();
+        let mut is_reported =
+            |subjects, second: i64| reporter.news(&having(subjects, "bad"), Steady(second * 1000)).is_some();
+
+        assert!(is_reported(&[], 0));
+        assert!(!is_reported(&[], 29));
+        assert!(is_reported(&[], 30));
+
+        assert!(is_reported(&["spool"], 31));
+        assert!(!is_reported(&["spool"], 32));
+        assert!(is_reported(&[], 33));
     }
 }

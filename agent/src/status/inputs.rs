@@ -40,12 +40,13 @@ pub(crate) struct InputShown {
 
 impl Inputs {
     /// Records the counters of all inputs at `now`.
-    pub(crate) fn take(&mut self, metrics: [u64; Input::ALL.len()], now: Steady) {
-        for (activity, metrics) in self.0.iter_mut().zip(metrics) {
-            // A reload resets the counters.
-            if std::mem::replace(&mut activity.metrics, metrics) < metrics {
+    pub(crate) fn take(&mut self, counters: [u64; Input::ALL.len()], now: Steady) {
+        for (activity, counter) in self.0.iter_mut().zip(counters) {
+            // A reload resets the counters, so only an increase shows activity.
+            if counter > activity.metrics {
                 activity.note(now);
             }
+            activity.metrics = counter;
         }
     }
 
@@ -56,20 +57,30 @@ impl Inputs {
 
     /// The inputs that have received metrics since startup.
     pub(crate) fn shown(&self, now: Reading) -> Vec<InputShown> {
-        let shown = |(input, activity): (&Input, &Activity)| {
-            let last = activity.last?;
-            let is_quiet = (QUIET_AFTER..QUIET_UNTIL).contains(&now.steady().since(last))
-                && activity.minutes.count_ones() >= BUSY_MINUTES_MIN;
-            Some(InputShown { name: input.as_str().to_owned(), last_ms: now.to_wall(last), is_quiet })
-        };
-        Input::ALL.iter().zip(&self.0).filter_map(shown).collect()
+        let mut views = Vec::new();
+        for (input, activity) in Input::ALL.iter().zip(&self.0) {
+            let Some(last_received_at) = activity.last else { continue };
+
+            let silence = now.steady().since(last_received_at);
+            let was_busy = activity.minutes.count_ones() >= BUSY_MINUTES_MIN;
+            views.push(InputShown {
+                name: input.as_str().to_owned(),
+                last_ms: now.to_wall(last_received_at),
+                is_quiet: was_busy && (QUIET_AFTER..QUIET_UNTIL).contains(&silence),
+            });
+        }
+        views
     }
 }
 
 impl Activity {
     fn note(&mut self, now: Steady) {
-        let passed = self.last.and_then(|last| u32::try_from(now.minute() - last.minute()).ok()).unwrap_or(0);
-        self.minutes = self.minutes.checked_shl(passed).unwrap_or(0) | 1;
+        if let Some(last_received_at) = self.last {
+            let elapsed_minutes = u32::try_from(now.minute() - last_received_at.minute()).unwrap_or(0);
+            self.minutes = self.minutes.checked_shl(elapsed_minutes).unwrap_or(0);
+        }
+
+        self.minutes |= 1;
         self.last = Some(now);
     }
 }
@@ -86,13 +97,14 @@ mod tests {
     fn is_quiet(minutes: impl Iterator<Item = i64>, now_minute: i64) -> bool {
         let mut inputs = Inputs::default();
         for (metrics, minute) in (1..).zip(minutes) {
-            let mut all = [0; Input::ALL.len()];
-            all[Input::Graphite as usize] = metrics;
-            inputs.take(all, Steady(minute * MINUTE_MS));
+            let mut counters = [0; Input::ALL.len()];
+            counters[Input::Graphite as usize] = metrics;
+            inputs.take(counters, Steady(minute * MINUTE_MS));
         }
-        let shown = inputs.shown(Reading { wall: Wall(now_minute * MINUTE_MS), stepped: Offset(0) });
-        assert_eq!((shown.len(), &*shown[0].name), (1, "graphite"));
-        shown[0].is_quiet
+
+        let views = inputs.shown(Reading { wall: Wall(now_minute * MINUTE_MS), stepped: Offset(0) });
+        assert_eq!((views.len(), &*views[0].name), (1, "graphite"));
+        views[0].is_quiet
     }
 
     #[test]

@@ -18,11 +18,13 @@ pub(crate) const WARNED_WITHIN: Duration = WARNING_APART.saturating_mul(2);
 const LATEST: Wall = Wall(253_402_300_799_999);
 /// Placeholder for a count or timestamp that could not be recovered from a corrupt file.
 const UNKNOWN: &str = "unknown";
+const DATE_BYTES: usize = "2026-12-17".len();
 
 /// Rate-limits loss warnings to one per minute for each link and reason.
 #[derive(Debug, Default)]
 pub(crate) struct LossWarnings(HashMap<(String, String), Warned>);
 
+/// The last warning about a loss.
 #[derive(Debug, Clone, Copy)]
 struct Warned {
     at: Steady,
@@ -33,28 +35,31 @@ impl LossWarnings {
     /// Returns the losses to log at `now`: new losses, and losses that have grown since a warning at least a minute
     /// ago. `is_last` bypasses the rate limit. `losses` contains all losses that ended within [`WARNED_WITHIN`].
     pub(crate) fn due<'a>(&mut self, losses: &'a [Loss], now: Steady, is_last: bool) -> Vec<&'a Loss> {
-        let mut due = Vec::new();
-        let mut warned = HashMap::new();
+        let mut previous_warnings = std::mem::take(&mut self.0);
+        let mut due_losses = Vec::new();
+
         for loss in losses {
             let key = (loss.link.clone(), loss.reason.clone());
-            let last = self.0.remove(&key).filter(|last| {
-                let waits = !is_last && (last.at..last.at + WARNING_APART).contains(&now);
-                waits || loss.lines <= last.lines
-            });
-            let last = last.unwrap_or_else(|| {
-                due.push(loss);
-                Warned { at: now, lines: loss.lines }
-            });
-            warned.insert(key, last);
+            if let Some(warning) = previous_warnings.remove(&key) {
+                let is_rate_limited = !is_last && (warning.at..warning.at + WARNING_APART).contains(&now);
+                let has_grown = loss.lines > warning.lines;
+                if is_rate_limited || !has_grown {
+                    self.0.insert(key, warning);
+                    continue;
+                }
+            }
+
+            self.0.insert(key, Warned { at: now, lines: loss.lines });
+            due_losses.push(loss);
         }
-        self.0 = warned;
-        due
+        due_losses
     }
 }
 
 /// Logs a warning about a loss, with the number of metrics lost so far.
 pub(crate) fn warn(loss: &Loss, spool_dir: &Path) {
-    let (cause, remedy) = (cause(loss), remedy(loss, spool_dir));
+    let cause = cause(loss);
+    let remedy = remedy(loss, spool_dir);
     tracing::warn!(
         link = loss.link,
         reason = loss.reason,
@@ -84,13 +89,18 @@ pub(crate) fn began(loss: &Loss) -> String {
 
 /// Formats a time range in UTC, omitting the date if it is `today`.
 pub(crate) fn range(first: Wall, last: Wall, today: &str) -> String {
-    let [first, last] = [first, last].map(minute);
-    let (day, time) = first.split_at(DATE_BYTES);
-    let first = if day == today { time.trim_start() } else { &first };
-    match last.strip_prefix(day).map_or(&*last, str::trim_start) {
-        last if last == time.trim_start() => first.to_owned(),
-        last => format!("{first} to {last}"),
+    let first = minute(first);
+    let last = minute(last);
+    let (first_date, first_time) = first.split_at(DATE_BYTES);
+    let (last_date, last_time) = last.split_at(DATE_BYTES);
+
+    let start = if first_date == today { first_time.trim_start() } else { &first };
+    if first == last {
+        return start.to_owned();
     }
+
+    let end = if last_date == first_date { last_time.trim_start() } else { &last };
+    format!("{start} to {end}")
 }
 
 /// Formats an unverified range, whose beginning may be unknown.
@@ -101,8 +111,6 @@ pub(crate) fn unverified_range(gap: &Unverified, today: &str) -> String {
     }
 }
 
-const DATE_BYTES: usize = "2026-12-17".len();
-
 /// Formats the UTC date of a timestamp.
 pub(crate) fn day(time: Wall) -> String {
     minute(time)[..DATE_BYTES].to_owned()
@@ -110,24 +118,29 @@ pub(crate) fn day(time: Wall) -> String {
 
 /// Formats a timestamp in UTC, to the minute: `2026-12-17 07:02`.
 pub(crate) fn minute(time: Wall) -> String {
-    let at = UNIX_EPOCH + time.min(LATEST).since(Wall::EPOCH);
-    let text = humantime::format_rfc3339_seconds(at).to_string();
+    let system_time = UNIX_EPOCH + time.min(LATEST).since(Wall::EPOCH);
+    let text = humantime::format_rfc3339_seconds(system_time).to_string();
     text[..DATE_BYTES + "T07:02".len()].replace('T', " ")
 }
 
 /// Returns why metrics were dropped.
 pub(crate) fn cause(loss: &Loss) -> String {
-    loss.site.as_ref().map(|site| format!("sent by {site}, ")).unwrap_or_default() + cause_and_remedy(loss).0
+    let (cause, _) = cause_and_remedy(loss);
+    match &loss.site {
+        Some(site) => format!("sent by {site}, {cause}"),
+        None => cause.to_owned(),
+    }
 }
 
 /// Returns the remedy for a loss in the spool at `dir`.
 pub(crate) fn remedy(loss: &Loss, dir: &Path) -> String {
-    cause_and_remedy(loss).1.replace("DIR", &ShellWord::path(dir).to_string())
+    let (_, template) = cause_and_remedy(loss);
+    template.replace("DIR", &ShellWord::path(dir).to_string())
 }
 
 /// The reason for a loss. `None` if this release does not recognize it.
 pub(crate) fn reason(loss: &Loss) -> Option<DropReason> {
-    DropReason::OF_LINKS.into_iter().chain(DropReason::OF_NODE).find(|known| known.as_str() == loss.reason)
+    DropReason::OF_LINKS.into_iter().chain(DropReason::OF_NODE).find(|reason| reason.as_str() == loss.reason)
 }
 
 /// The texts for a [`Loss::reason`]. `DIR` is a placeholder for the spool directory.
@@ -199,15 +212,16 @@ mod tests {
     #[test]
     fn a_continuing_loss_is_logged_once_a_minute() {
         let mut warnings = LossWarnings::default();
-        let mut warned = Vec::new();
+        let mut log = Vec::new();
         for second in 0..150 {
             let losses = [loss("eu", 10 + second), loss("archive", 5)];
             for loss in warnings.due(&losses, Steady(second * SECOND_MS), false) {
-                warned.push((second, loss.link.clone(), loss.lines));
+                log.push((second, loss.link.clone(), loss.lines));
             }
         }
+
         let eu = |second| (second, "eu".to_owned(), 10 + second);
-        assert_eq!(warned, [eu(0), (0, "archive".to_owned(), 5), eu(60), eu(120)]);
+        assert_eq!(log, [eu(0), (0, "archive".to_owned(), 5), eu(60), eu(120)]);
     }
 
     #[test]
@@ -235,6 +249,7 @@ mod tests {
         };
         let seven = 1_797_490_920_000;
         let day = 24 * 3600 * SECOND_MS;
+
         assert_eq!(range(seven, seven + 7 * 60 * SECOND_MS), "07:02 to 07:09");
         assert_eq!(range(seven, seven + SECOND_MS), "07:02");
         assert_eq!(range(seven - day, seven - day + 60 * SECOND_MS), "2026-12-16 07:02 to 07:03");

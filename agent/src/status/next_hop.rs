@@ -55,8 +55,13 @@ pub(crate) struct NextHopCertificate {
 impl NextHopCertificate {
     /// The known certificates of `endpoints`, deduplicated by address.
     pub(crate) fn all<'a>(endpoints: impl Iterator<Item = &'a TlsEndpoint>, now: Wall) -> Vec<Self> {
-        let expiries =
-            BTreeMap::from_iter(endpoints.filter_map(|it| Some((it.endpoint.to_string(), it.expiry()?))));
+        let mut expiries = BTreeMap::new();
+        for tls_endpoint in endpoints {
+            if let Some(expiry) = tls_endpoint.expiry() {
+                expiries.insert(tls_endpoint.endpoint.to_string(), expiry);
+            }
+        }
+
         expiries
             .into_iter()
             .map(|(address, expiry)| Self { address, expiry_seconds: expiry.seconds() - now.seconds() })
@@ -82,6 +87,7 @@ impl NextHop {
             Upstream::Stomp(upstream) => Self::over_stomp(&link.to.join(","), upstream),
             Upstream::Database(database) => Self::database(database, host),
         };
+
         let database = ListedDatabase::of_link(link, host).map(|database| database.name);
         let is_plain = database.is_none() && link.encoding == Encoding::Plain;
         Self { max_rate: link.pacing.max_rate, database, is_plain, ..next_hop }
@@ -98,6 +104,7 @@ impl NextHop {
     }
 
     fn over_stomp(name: &str, upstream: &StompUpstream) -> Self {
+        let identity = upstream.tls.as_ref().and_then(|tls| tls.identity.as_ref());
         Self {
             kind: if upstream.is_agent { NextHopKind::Agent } else { NextHopKind::Broker },
             name: name.to_owned(),
@@ -106,7 +113,7 @@ impl NextHop {
             is_behind_proxy: upstream.proxy.is_some(),
             has_tls: upstream.tls.is_some(),
             tls_endpoints: tls_endpoints(&upstream.endpoints, upstream.proxy.as_ref(), upstream.tls.as_ref()),
-            certificate: upstream.tls.as_ref().and_then(|tls| Some(tls.identity.as_ref()?.cert.clone())),
+            certificate: identity.map(|identity| identity.cert.clone()),
             ..Self::default()
         }
     }
@@ -114,12 +121,12 @@ impl NextHop {
     fn database(database: &Database, host: Option<&str>) -> Self {
         let (kind, passcode_file, tls) = match database {
             Database::Graphite(_) => (NextHopKind::Graphite, None, None),
-            Database::Prometheus(upstream) => (
-                NextHopKind::Prometheus,
-                upstream.passcode_file.clone(),
-                upstream.url.is_tls.then_some(&upstream.tls),
-            ),
+            Database::Prometheus(upstream) => {
+                let tls = if upstream.url.is_tls { Some(&upstream.tls) } else { None };
+                (NextHopKind::Prometheus, upstream.passcode_file.clone(), tls)
+            }
         };
+
         Self {
             kind,
             database: Some(ListedDatabase::of(database, host).name),
@@ -134,8 +141,14 @@ impl NextHop {
 }
 
 fn tls_endpoints(endpoints: &[Endpoint], proxy: Option<&Proxy>, tls: Option<&TlsClient>) -> Vec<TlsEndpoint> {
-    let with_tls = |endpoint: &Endpoint| {
-        Some(TlsEndpoint { endpoint: endpoint.clone(), proxy: proxy.cloned(), client: tls?.clone() })
-    };
-    endpoints.iter().filter_map(with_tls).collect()
+    let Some(tls) = tls else { return Vec::new() };
+
+    endpoints
+        .iter()
+        .map(|endpoint| TlsEndpoint {
+            endpoint: endpoint.clone(),
+            proxy: proxy.cloned(),
+            client: tls.clone(),
+        })
+        .collect()
 }

@@ -33,26 +33,34 @@ pub(crate) struct TopologyShown {
 }
 
 impl TopologyFile {
-    pub(crate) fn new(file: PathBuf, fingerprint: String, loaded: Steady) -> Self {
-        Self { file, fingerprint, loaded, changed: None }
+    pub(crate) fn new(file: PathBuf, fingerprint: String, loaded_at: Steady) -> Self {
+        Self { file, fingerprint, loaded: loaded_at, changed: None }
     }
 
     /// Records the file's current `fingerprint`, if known. Returns whether a change to the file was reverted.
     pub(super) fn has_now(&mut self, fingerprint: Option<&str>, now: Steady) -> bool {
-        let before = self.changed.take();
-        if fingerprint.is_some_and(|it| it != self.fingerprint) {
-            self.changed = before.or(Some(now));
+        let Some(fingerprint) = fingerprint else {
+            self.changed = None;
+            return false;
+        };
+
+        if fingerprint != self.fingerprint {
+            self.changed.get_or_insert(now);
+            return false;
         }
-        before.is_some() && fingerprint == Some(&self.fingerprint)
+
+        let is_reverted = self.changed.is_some();
+        self.changed = None;
+        is_reverted
     }
 
     pub(super) fn shown(&self, now: Reading) -> TopologyShown {
-        let overdue = self.changed.filter(|&since| now.steady().since(since) >= RELOAD_DUE);
+        let overdue_change = self.changed.filter(|&since| now.steady().since(since) >= RELOAD_DUE);
         TopologyShown {
             file: self.file.clone(),
             fingerprint: self.fingerprint.clone(),
             loaded_ms: now.to_wall(self.loaded),
-            changed_ms: overdue.map(|since| now.to_wall(since)),
+            changed_ms: overdue_change.map(|since| now.to_wall(since)),
         }
     }
 }

@@ -30,37 +30,47 @@ impl Growth {
     /// Adds the current `size`, and drops the sizes from before the backlog began.
     pub(super) fn record(&mut self, size: Size, backlog_age: Duration) {
         let window = WINDOW_MAX.min(backlog_age.saturating_add(WINDOW_MIN));
-        self.0.retain(|earlier| (size.at - window..size.at).contains(&earlier.at));
+        self.0.retain(|sample| (size.at - window..size.at).contains(&sample.at));
         self.0.push_back(size);
     }
 
     /// Shifts the earlier sizes, so that the step from the last one to `size` does not count as growth.
     pub(super) fn ignore_step_to(&mut self, size: Size) {
         let Some(&last) = self.0.back() else { return };
-        for earlier in &mut self.0 {
-            earlier.bytes += size.bytes.saturating_sub(last.bytes);
-            earlier.undelivered_lines += size.undelivered_lines - last.undelivered_lines;
+        for sample in &mut self.0 {
+            sample.bytes += size.bytes.saturating_sub(last.bytes);
+            sample.undelivered_lines += size.undelivered_lines - last.undelivered_lines;
         }
     }
 
     /// Zero or less if the spool does not grow.
     pub(super) fn bytes_per_second(&self) -> f64 {
         let Some(last) = self.0.back() else { return 0.0 };
-        let recent = self.0.partition_point(|size| last.at.since(size.at) > RECENT);
-        let is_draining = last.undelivered_lines < self.0[recent].undelivered_lines;
-        if is_draining { 0.0 } else { self.slope(0).max(self.slope(recent) / BURST_FACTOR) }
+        let first_recent = self.0.partition_point(|size| last.at.since(size.at) > RECENT);
+
+        let is_draining = last.undelivered_lines < self.0[first_recent].undelivered_lines;
+        if is_draining {
+            return 0.0;
+        }
+
+        let average_rate = self.slope(0);
+        let recent_rate = self.slope(first_recent);
+        average_rate.max(recent_rate / BURST_FACTOR)
     }
 
     /// The least-squares slope of the sizes from index `first` on.
     fn slope(&self, first: usize) -> f64 {
         let start = self.0[first];
-        let points = self
-            .0
-            .range(first..)
-            .map(|size| (size.at.since(start.at).as_secs_f64(), size.bytes as f64 - start.bytes as f64));
+        let points = self.0.range(first..).map(|size| {
+            let seconds = size.at.since(start.at).as_secs_f64();
+            let bytes = size.bytes as f64 - start.bytes as f64;
+            (seconds, bytes)
+        });
+
         let mean_seconds = points.clone().map(|(seconds, _)| seconds).sum::<f64>() / points.len() as f64;
         let variance: f64 = points.clone().map(|(seconds, _)| (seconds - mean_seconds).powi(2)).sum();
         let covariance: f64 = points.map(|(seconds, bytes)| (seconds - mean_seconds) * bytes).sum();
+
         if variance > 0.0 { covariance / variance } else { 0.0 }
     }
 }
@@ -85,8 +95,9 @@ mod tests {
             for second in 0..3000 {
                 let lines = 60_000 * (second / interval + 1);
                 let uncompacted = if second % interval < 12 { 8 * 60_000 } else { 0 };
-                let ratio = rate_after(&mut growth, second, 2 * lines + uncompacted, lines) * interval as f64
-                    / 120_000.0;
+                let rate = rate_after(&mut growth, second, 2 * lines + uncompacted, lines);
+
+                let ratio = rate * interval as f64 / 120_000.0;
                 assert!(
                     second < 4 * interval || (0.67..1.5).contains(&ratio),
                     "{ratio} at {second} s of {interval}"
@@ -97,12 +108,17 @@ mod tests {
 
     #[test]
     fn a_surge_and_a_drain_show_within_minutes() {
-        let rate_at_end = |later: fn(u64) -> u64| {
+        let rate_at_end = |later_size: fn(u64) -> u64| {
             let mut growth = Growth::default();
-            (0..1800).for_each(|second| _ = rate_after(&mut growth, second, second, second));
-            (0..360)
-                .fold(0.0, |_, second| rate_after(&mut growth, 1800 + second, later(second), later(second)))
+            for second in 0..1800 {
+                rate_after(&mut growth, second, second, second);
+            }
+            for second in 0..360 {
+                rate_after(&mut growth, 1800 + second, later_size(second), later_size(second));
+            }
+            growth.bytes_per_second()
         };
+
         assert!(rate_at_end(|second| 1800 + 100 * second) > 35.0);
         assert_eq!(rate_at_end(|second| 1800 - second), 0.0);
     }

@@ -19,22 +19,30 @@ pub(crate) fn frame(
     out.extend_from_slice(b"\0\n");
 }
 
-/// Appends the RECEIPT for the frame whose `receipt` header is `id` (STOMP 1.2, "RECEIPT"). `header` is an optional
-/// extra header, and `refused` is the number of rejected lines in that frame.
+/// Appends the RECEIPT for the frame whose `receipt` header is `id` (STOMP 1.2, "RECEIPT"). `rejected_lines` is the
+/// number of rejected lines in that frame.
 pub(super) fn receipt(
     version: Version,
     id: &[u8],
-    header: Option<(&str, &[u8])>,
-    refused: u64,
+    extra_header: Option<(&str, &[u8])>,
+    rejected_lines: u64,
     out: &mut Vec<u8>,
 ) {
     // A producer may request a receipt for every line, so the common case does not allocate.
-    if header.is_none() && refused == 0 {
+    if extra_header.is_none() && rejected_lines == 0 {
         return frame(version, "RECEIPT", &[("receipt-id", id)], b"", out);
     }
-    let count = refused.to_string();
-    let count = (refused > 0).then_some((REFUSED_LINES, count.as_bytes()));
-    let headers: Vec<_> = [Some(("receipt-id", id)), header, count].into_iter().flatten().collect();
+
+    let rejected_count = rejected_lines.to_string();
+    let mut headers = Vec::with_capacity(3);
+    headers.push(("receipt-id", id));
+    if let Some(header) = extra_header {
+        headers.push(header);
+    }
+    if rejected_lines > 0 {
+        headers.push((REFUSED_LINES, rejected_count.as_bytes()));
+    }
+
     frame(version, "RECEIPT", &headers, b"", out);
 }
 
@@ -43,22 +51,26 @@ pub(super) fn one_line(text: &str) -> String {
     text.chars().map(|c| if c.is_control() { ' ' } else { c }).collect()
 }
 
-/// Appends an ERROR with the extra headers `more`. Both the `message` header and the body contain `text`, because
-/// clients show one or the other.
+/// Appends an ERROR. Both the `message` header and the body contain `text`, because clients show one or the other.
 pub(crate) fn error(
     version: Version,
     text: &str,
-    receipt: Option<&[u8]>,
-    more: &[(&str, &[u8])],
+    receipt_id: Option<&[u8]>,
+    extra_headers: &[(&str, &[u8])],
     out: &mut Vec<u8>,
 ) {
     let text = one_line(text);
     let body = format!("{text}\n");
     let length = body.len().to_string();
+
     let mut headers: Vec<(&str, &[u8])> = vec![("message", text.as_bytes())];
-    headers.extend(receipt.map(|id| ("receipt-id", id)));
-    headers.extend_from_slice(more);
-    headers.extend([("content-type", "text/plain".as_bytes()), ("content-length", length.as_bytes())]);
+    if let Some(id) = receipt_id {
+        headers.push(("receipt-id", id));
+    }
+    headers.extend_from_slice(extra_headers);
+    headers.push(("content-type", "text/plain".as_bytes()));
+    headers.push(("content-length", length.as_bytes()));
+
     frame(version, "ERROR", &headers, body.as_bytes(), out);
 }
 
@@ -66,9 +78,9 @@ pub(crate) fn error(
 mod tests {
     use super::*;
 
-    fn check(written: impl FnOnce(&mut Vec<u8>), expected: &str) {
+    fn check(write_frame: impl FnOnce(&mut Vec<u8>), expected: &str) {
         let mut out = Vec::new();
-        written(&mut out);
+        write_frame(&mut out);
         assert_eq!(String::from_utf8_lossy(&out), expected);
     }
 

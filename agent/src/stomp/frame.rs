@@ -1,6 +1,7 @@
 //! A client frame that borrows from the read buffer.
 
 use std::borrow::Cow;
+use std::ops::Range;
 
 use forwarder::stomp::Version;
 
@@ -41,10 +42,10 @@ impl Command {
 }
 
 /// The byte ranges of a header's name and value, relative to the start of the frame.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone)]
 pub(super) struct HeaderSpan {
-    pub(super) name: (usize, usize),
-    pub(super) value: (usize, usize),
+    pub(super) name: Range<usize>,
+    pub(super) value: Range<usize>,
 }
 
 /// A complete frame whose escape sequences have been validated.
@@ -63,25 +64,31 @@ impl<'a> Frame<'a> {
     /// Returns the value of a header. If the header is repeated, the first wins (STOMP 1.2, "Repeated Header Entries").
     #[inline]
     pub(crate) fn header(&self, name: &str) -> Option<Cow<'a, [u8]>> {
-        // Compare lengths first, which rules out most names.
-        let named = |&&HeaderSpan { name: (start, end), .. }: &&HeaderSpan| {
+        let header = self.headers.iter().find(|header| {
+            // Compare lengths first, which rules out most names.
+            let Range { start, end } = header.name;
             end - start == name.len() && &self.bytes[start..end] == name.as_bytes()
-        };
-        let header = self.headers.iter().find(named)?;
-        Some(self.version.unescape(&self.bytes[header.value.0..header.value.1]))
+        })?;
+        Some(self.unescape(&header.value))
     }
 
     /// Returns all headers in order, including duplicates.
     pub(crate) fn all_headers(&self) -> impl Iterator<Item = (Cow<'a, [u8]>, Cow<'a, [u8]>)> {
-        let plain = |(start, end): (usize, usize)| self.version.unescape(&self.bytes[start..end]);
-        self.headers.iter().map(move |header| (plain(header.name), plain(header.value)))
+        self.headers.iter().map(|header| (self.unescape(&header.name), self.unescape(&header.value)))
+    }
+
+    /// Returns the header name or value in `range`, with its escape sequences decoded.
+    #[inline]
+    fn unescape(&self, range: &Range<usize>) -> Cow<'a, [u8]> {
+        self.version.unescape(&self.bytes[range.clone()])
     }
 }
 
 /// Truncates client data and redacts secrets, for use in an error message.
 pub(super) fn quoted(bytes: &[u8]) -> String {
     const QUOTED_BYTES_MAX: usize = 60;
-    let mut quoted = bytes[..bytes.len().min(QUOTED_BYTES_MAX)].to_vec();
-    line::hide_secret(&mut quoted);
-    String::from_utf8_lossy(&quoted).into_owned()
+
+    let mut excerpt = bytes[..bytes.len().min(QUOTED_BYTES_MAX)].to_vec();
+    line::hide_secret(&mut excerpt);
+    String::from_utf8_lossy(&excerpt).into_owned()
 }

@@ -14,10 +14,9 @@ struct Owned {
 }
 
 fn owned(frame: &Frame<'_>) -> Owned {
-    let plain = |(from, to)| frame.version.unescape(&frame.bytes[from..to]).into_owned();
     Owned {
         command: frame.command.as_str(),
-        headers: frame.headers.iter().map(|header| (plain(header.name), plain(header.value))).collect(),
+        headers: frame.all_headers().map(|(name, value)| (name.into_owned(), value.into_owned())).collect(),
         body: frame.body.to_vec(),
     }
 }
@@ -30,21 +29,22 @@ fn decode_chunks<'a>(
 ) -> (Vec<Owned>, Option<DecodeError>) {
     let mut decoder = Decoder::new(limits);
     decoder.open(None);
+
     let mut frames = Vec::new();
-    let mut unread: Vec<u8> = Vec::new();
+    let mut buffer: Vec<u8> = Vec::new();
     for chunk in chunks {
-        unread.extend_from_slice(chunk);
+        buffer.extend_from_slice(chunk);
         loop {
-            match decoder.decode(version, &unread) {
+            match decoder.decode(version, &buffer) {
                 Ok(Decoded::Frame(frame, bytes)) => {
                     frames.push(owned(&frame));
-                    unread.drain(..bytes);
+                    buffer.drain(..bytes);
                 }
                 Ok(Decoded::Partial(bytes)) => {
-                    unread.drain(..bytes);
+                    buffer.drain(..bytes);
                     break;
                 }
-                Err(fault) => return (frames, Some(fault)),
+                Err(error) => return (frames, Some(error)),
             }
         }
     }
@@ -58,18 +58,19 @@ fn decode(version: Version, input: &str) -> (Vec<Owned>, Option<DecodeError>) {
 /// Checks that `input` is one frame with these headers and this body.
 #[track_caller]
 fn check(version: Version, input: &str, headers: &[(&str, &str)], body: &str) {
-    let (frames, fault) = decode(version, input);
-    assert_eq!(fault, None, "{input:?}");
+    let (frames, error) = decode(version, input);
+    assert_eq!(error, None, "{input:?}");
     assert_eq!(frames.len(), 1, "{input:?}: {frames:?}");
+
     let headers: Vec<Header> =
-        headers.iter().map(|(n, v)| (n.as_bytes().to_vec(), v.as_bytes().to_vec())).collect();
+        headers.iter().map(|(name, value)| (name.as_bytes().to_vec(), value.as_bytes().to_vec())).collect();
     assert_eq!(frames[0].headers, headers, "{input:?}");
     assert_eq!(frames[0].body, body.as_bytes(), "{input:?}");
 }
 
 #[track_caller]
-fn check_fault(version: Version, input: &str, fault: DecodeError) {
-    assert_eq!(decode(version, input), (Vec::new(), Some(fault)), "{input:?}");
+fn check_fault(version: Version, input: &str, error: DecodeError) {
+    assert_eq!(decode(version, input), (Vec::new(), Some(error)), "{input:?}");
 }
 
 /// STOMP 1.2, "STOMP Frames": the parts of a frame.
@@ -97,13 +98,14 @@ fn content_length_lets_nul_into_the_body() {
 #[test]
 fn an_invalid_content_length_is_an_error() {
     check_fault(Version::V1_2, "SEND\ncontent-length:2\n\nabc\0", DecodeError::NoNul(2));
-    for wrong in ["-1", "x", "", "1 2", "+1"] {
-        let input = format!("SEND\ncontent-length:{wrong}\n\nabc\0");
-        check_fault(Version::V1_2, &input, DecodeError::ContentLength(wrong.to_owned()));
+    for length in ["-1", "x", "", "1 2", "+1"] {
+        let input = format!("SEND\ncontent-length:{length}\n\nabc\0");
+        check_fault(Version::V1_2, &input, DecodeError::ContentLength(length.to_owned()));
     }
+
     let too_large = DecodeError::BodyBytes(SessionLimits::default().body_bytes);
-    for large in ["1048577", "18446744073709551615", "99999999999999999999999999"] {
-        check_fault(Version::V1_2, &format!("SEND\ncontent-length:{large}\n\n"), too_large.clone());
+    for length in ["1048577", "18446744073709551615", "99999999999999999999999999"] {
+        check_fault(Version::V1_2, &format!("SEND\ncontent-length:{length}\n\n"), too_large.clone());
     }
 }
 
@@ -154,9 +156,10 @@ fn spaces_are_trimmed_at_1_0_only() {
 /// STOMP 1.2, "Heart-beating" and "Augmented BNF": EOLs between frames.
 #[test]
 fn eols_between_frames_are_skipped() {
-    let (frames, fault) = decode(Version::V1_2, "\n\r\nSEND\n\n1\0\n\n\r\nSEND\n\n2\0\n\r");
-    assert_eq!(fault, None);
+    let (frames, error) = decode(Version::V1_2, "\n\r\nSEND\n\n1\0\n\n\r\nSEND\n\n2\0\n\r");
+    assert_eq!(error, None);
     assert_eq!(frames.iter().map(|frame| &frame.body[..]).collect::<Vec<_>>(), [b"1", b"2"]);
+
     let mut decoder = Decoder::new(&SessionLimits::default());
     assert!(matches!(decoder.decode(Version::V1_2, b"\n\r\n\n"), Ok(Decoded::Partial(4))));
     assert!(!decoder.is_mid_frame(), "a heartbeat is not a frame");
@@ -190,33 +193,43 @@ fn malformed_headers_are_errors() {
 fn sizes_are_limited_to_the_exact_byte() {
     let limits =
         SessionLimits { header_bytes: 20, header_count: 2, body_bytes: 5, ..SessionLimits::default() };
-    let fault = |input: &str| decode_chunks(Version::V1_2, &limits, std::iter::once(input.as_bytes())).1;
+    let error_for = |input: &str| decode_chunks(Version::V1_2, &limits, std::iter::once(input.as_bytes())).1;
+
     // The LF of the empty line is at byte 20, then at byte 21.
-    assert_eq!(fault("SEND\nlonglong:value\n\n12345\0"), None);
-    assert_eq!(fault("SEND\nlonglong:value1\n\n12345\0"), Some(DecodeError::HeaderBytes(20)));
-    assert_eq!(fault(&format!("SEND\n{}", "x".repeat(16))), Some(DecodeError::HeaderBytes(20)));
-    assert_eq!(fault("SEND\na:\nb:\n\n\0"), None);
-    assert_eq!(fault("SEND\na:\nb:\nc:\n\n\0"), Some(DecodeError::HeaderCount(2)));
-    assert_eq!(fault("SEND\n\n123456\0"), Some(DecodeError::BodyBytes(5)));
-    assert_eq!(fault("SEND\n\n123456"), Some(DecodeError::BodyBytes(5)), "the error comes before the NUL");
-    let announced = b"SEND\ncontent-length:6\n\n";
+    assert_eq!(error_for("SEND\nlonglong:value\n\n12345\0"), None);
+    assert_eq!(error_for("SEND\nlonglong:value1\n\n12345\0"), Some(DecodeError::HeaderBytes(20)));
+    assert_eq!(error_for(&format!("SEND\n{}", "x".repeat(16))), Some(DecodeError::HeaderBytes(20)));
+    assert_eq!(error_for("SEND\na:\nb:\n\n\0"), None);
+    assert_eq!(error_for("SEND\na:\nb:\nc:\n\n\0"), Some(DecodeError::HeaderCount(2)));
+    assert_eq!(error_for("SEND\n\n123456\0"), Some(DecodeError::BodyBytes(5)));
+    assert_eq!(
+        error_for("SEND\n\n123456"),
+        Some(DecodeError::BodyBytes(5)),
+        "the error comes before the NUL"
+    );
+
+    let head = b"SEND\ncontent-length:6\n\n";
     let limits = SessionLimits { header_bytes: 100, ..limits };
-    let fault = decode_chunks(Version::V1_2, &limits, std::iter::once(&announced[..])).1;
-    assert_eq!(fault, Some(DecodeError::BodyBytes(5)));
+    let error = decode_chunks(Version::V1_2, &limits, std::iter::once(&head[..])).1;
+    assert_eq!(error, Some(DecodeError::BodyBytes(5)));
 }
 
 /// An unauthenticated client must not be able to consume memory.
 #[test]
 fn before_the_session_is_open_a_large_body_is_an_error() {
-    let fault =
+    let error_for =
         |input: &str| Decoder::new(&SessionLimits::default()).decode(Version::V1_0, input.as_bytes()).err();
     for command in ["CONNECT", "STOMP", "SEND"] {
         for body in ["", "\n", &"x".repeat(BODY_BYTES_BEFORE_OPEN)] {
-            assert_eq!(fault(&format!("{command}\n\n{body}\0")), None);
+            assert_eq!(error_for(&format!("{command}\n\n{body}\0")), None);
         }
-        let long = "x".repeat(BODY_BYTES_BEFORE_OPEN + 1);
-        assert_eq!(fault(&format!("{command}\n\n{long}")), Some(DecodeError::BodyBeforeOpen));
-        assert_eq!(fault(&format!("{command}\ncontent-length:1025\n")), Some(DecodeError::BodyBeforeOpen));
+
+        let long_body = "x".repeat(BODY_BYTES_BEFORE_OPEN + 1);
+        assert_eq!(error_for(&format!("{command}\n\n{long_body}")), Some(DecodeError::BodyBeforeOpen));
+        assert_eq!(
+            error_for(&format!("{command}\ncontent-length:1025\n")),
+            Some(DecodeError::BodyBeforeOpen)
+        );
     }
 }
 
@@ -228,6 +241,7 @@ fn the_receipt_of_a_broken_frame_is_known_if_its_header_came_first() {
         decoder.decode(Version::V1_2, input).unwrap_err();
         decoder.head(Version::V1_2, input).and_then(|head| head.header("receipt").map(|id| id.into_owned()))
     };
+
     assert_eq!(receipt(b"\nSEND\nreceipt:a\\cb\nbroken\n\n\0").as_deref(), Some(&b"a:b"[..]));
     assert_eq!(receipt(b"SEND\nreceipt:1\ncontent-length:1\n\nabc\0").as_deref(), Some(&b"1"[..]));
     assert_eq!(receipt(b"SEND\nbroken\nreceipt:1\n\n\0"), None);
@@ -274,9 +288,9 @@ fn encoded(version: Version, frames: &[Owned]) -> Vec<u8> {
 fn pieces<'a>(bytes: &'a [u8], lengths: &'a [usize]) -> impl Iterator<Item = &'a [u8]> {
     let mut rest = bytes;
     lengths.iter().cycle().map_while(move |&length| {
-        let (piece, after) = rest.split_at(length.min(rest.len()));
-        rest = after;
-        (!piece.is_empty()).then_some(piece)
+        let (chunk, remainder) = rest.split_at(length.min(rest.len()));
+        rest = remainder;
+        if chunk.is_empty() { None } else { Some(chunk) }
     })
 }
 
@@ -326,11 +340,11 @@ proptest! {
         lengths in prop::collection::vec(1..20usize, 1..10),
     ) {
         let limits = SessionLimits { header_bytes: 60, header_count: 3, body_bytes: 50, ..SessionLimits::default() };
-        let (whole, fault) = decode_chunks(version, &limits, std::iter::once(&bytes[..]));
-        let (pieced, pieced_fault) = decode_chunks(version, &limits, pieces(&bytes, &lengths));
-        prop_assert_eq!(whole, pieced);
-        let kind = |fault: &Option<DecodeError>| fault.as_ref().map(std::mem::discriminant);
-        prop_assert_eq!(kind(&fault), kind(&pieced_fault), "{:?} and {:?}", fault, pieced_fault);
+        let (whole_frames, error) = decode_chunks(version, &limits, std::iter::once(&bytes[..]));
+        let (chunked_frames, chunked_error) = decode_chunks(version, &limits, pieces(&bytes, &lengths));
+        prop_assert_eq!(whole_frames, chunked_frames);
+        let kind = |error: &Option<DecodeError>| error.as_ref().map(std::mem::discriminant);
+        prop_assert_eq!(kind(&error), kind(&chunked_error), "{:?} and {:?}", error, chunked_error);
     }
 
     #[test]
@@ -345,34 +359,43 @@ proptest! {
 
 /// Returns a decoder that accepts dictionary-encoded frames, and the encoded `frames`.
 fn with_code(frames: &[&str]) -> (Decoder, Vec<u8>) {
-    let (mut decoder, mut sender, mut bytes) =
-        (Decoder::new(&SessionLimits::default()), FrameCode::default(), Vec::new());
+    let mut decoder = Decoder::new(&SessionLimits::default());
     decoder.open(Some(SharedCode::default()));
-    frames.iter().for_each(|frame| sender.put(frame.as_bytes(), &mut bytes));
+
+    let mut sender = FrameCode::default();
+    let mut bytes = Vec::new();
+    for frame in frames {
+        sender.put(frame.as_bytes(), &mut bytes);
+    }
     (decoder, bytes)
 }
 
 #[test]
 fn encoded_frames_mix_with_others_and_may_be_put_back() {
     let frames = ["SEND\nreceipt:1\n\na 1 1\n\0", "SEND\nreceipt:2\n\na 2 2\n\0"];
-    let (mut decoder, coded) = with_code(&frames);
-    let (mut found, mut unread) = (Vec::new(), Vec::new());
-    for byte in [b"\n", &coded[..], b"\nBEGIN\n\n\0"].concat() {
-        unread.push(byte);
-        let used = match decoder.decode(Version::V1_2, &unread).unwrap() {
+    let (mut decoder, encoded_bytes) = with_code(&frames);
+
+    let mut decoded_frames = Vec::new();
+    let mut buffer = Vec::new();
+    for byte in [b"\n", &encoded_bytes[..], b"\nBEGIN\n\n\0"].concat() {
+        buffer.push(byte);
+        let consumed_bytes = match decoder.decode(Version::V1_2, &buffer).unwrap() {
             Decoded::Frame(frame, bytes) => {
-                found.push(owned(&frame));
+                decoded_frames.push(owned(&frame));
                 decoder.put_back();
-                let again = decoder.decode(Version::V1_2, &unread).unwrap();
-                assert!(matches!(again, Decoded::Frame(frame, _) if found.last() == Some(&owned(&frame))));
+                let repeat = decoder.decode(Version::V1_2, &buffer).unwrap();
+                assert!(
+                    matches!(repeat, Decoded::Frame(frame, _) if decoded_frames.last() == Some(&owned(&frame)))
+                );
                 bytes
             }
             Decoded::Partial(bytes) => bytes,
         };
-        unread.drain(..used);
-        assert_eq!(decoder.is_mid_frame(), !unread.is_empty());
+        buffer.drain(..consumed_bytes);
+        assert_eq!(decoder.is_mid_frame(), !buffer.is_empty());
     }
-    assert_eq!(found, decode(Version::V1_2, &(frames.concat() + "BEGIN\n\n\0")).0);
+
+    assert_eq!(decoded_frames, decode(Version::V1_2, &(frames.concat() + "BEGIN\n\n\0")).0);
 }
 
 #[test]
@@ -380,8 +403,8 @@ fn an_encoded_frame_must_contain_exactly_one_frame() {
     for frame in
         ["SEND\n\na\0SEND\n\nb\0", "SEND\ncontent-length:9\n\na\0", "SEND\nreceipt:1\nno colon\n\n\0"]
     {
-        let (mut decoder, coded) = with_code(&[frame]);
-        assert!(decoder.decode(Version::V1_2, &coded).is_err(), "{frame}");
-        assert!(decoder.head(Version::V1_2, &coded).is_none());
+        let (mut decoder, encoded_bytes) = with_code(&[frame]);
+        assert!(decoder.decode(Version::V1_2, &encoded_bytes).is_err(), "{frame}");
+        assert!(decoder.head(Version::V1_2, &encoded_bytes).is_none());
     }
 }

@@ -16,18 +16,28 @@ pub(super) fn read(frame: &Frame<'_>, settings: &Settings) -> Result<Option<Deco
     if frame.header("packetboat-wire").is_none() {
         return Ok(None);
     }
-    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+
     let headers: Vec<(String, String)> =
-        frame.all_headers().map(|(name, value)| (text(&name), text(&value))).collect();
-    let header =
-        |name: &'static str| headers.iter().find(|(known, _)| known == name).map(|(_, value)| value.as_str());
+        frame.all_headers().map(|(name, value)| (to_lossy_string(&name), to_lossy_string(&value))).collect();
+    let find_header = |name: &'static str| {
+        let (_, value) = headers.iter().find(|(header_name, _)| header_name == name)?;
+        Some(value.as_str())
+    };
+
     let body = Bytes::copy_from_slice(frame.body);
-    let decoded = wire::decode(header, &body, &settings.mesh).map_err(|error| match error {
-        WireError::Version(_) => Refusal::Wire(error.to_string()),
-        error => Refusal::Batch(error.to_string()),
-    })?;
-    if let Some(label) = decoded.as_ref().and_then(|decoded| decoded.batch.label.as_ref()) {
-        check_hops(label, &settings.node).map_err(|error| Refusal::Batch(error.to_string()))?;
+    let decoded = match wire::decode(find_header, &body, &settings.mesh) {
+        Ok(Some(decoded)) => decoded,
+        Ok(None) => return Ok(None),
+        Err(error @ WireError::Version(_)) => return Err(Refusal::Wire(error.to_string())),
+        Err(error) => return Err(Refusal::Batch(error.to_string())),
+    };
+
+    if let Some(origin) = &decoded.batch.label {
+        check_hops(origin, &settings.node).map_err(|error| Refusal::Batch(error.to_string()))?;
     }
-    Ok(decoded)
+    Ok(Some(decoded))
+}
+
+fn to_lossy_string(bytes: &[u8]) -> String {
+    String::from_utf8_lossy(bytes).into_owned()
 }

@@ -23,9 +23,10 @@ impl Probe {
     /// Opens a session with these settings.
     pub fn new(settings: Settings) -> Self {
         let decoder = Decoder::new(&settings.limits);
-        let share = Budget::new(settings.limits.shared_bytes).share(None);
-        let place = Budget::new(settings.limits.subscribers).share(None);
-        let session = Session::new(Arc::new(settings), 0, share, place);
+        let memory_share = Budget::new(settings.limits.shared_bytes).share(None);
+        let subscriber_slot = Budget::new(settings.limits.subscribers).share(None);
+        let session = Session::new(Arc::new(settings), 0, memory_share, subscriber_slot);
+
         let mut probe = Self { decoder, session, opened: Instant::now() };
         probe.take(b"CONNECT\naccept-version:1.2\nhost:probe\n\n\0");
         probe
@@ -33,9 +34,11 @@ impl Probe {
 
     /// Parses `bytes` and returns the number of complete frames.
     pub fn decode(&mut self, bytes: &[u8]) -> usize {
-        let (version, mut rest, mut frames) = (self.session.version(), bytes, 0);
-        while let Ok(Decoded::Frame(_, bytes)) = self.decoder.decode(version, rest) {
-            rest = &rest[bytes..];
+        let version = self.session.version();
+        let mut rest = bytes;
+        let mut frames = 0;
+        while let Ok(Decoded::Frame(_, frame_bytes)) = self.decoder.decode(version, rest) {
+            rest = &rest[frame_bytes..];
             frames += 1;
         }
         frames
@@ -44,19 +47,24 @@ impl Probe {
     /// Processes the frames in `bytes`. Returns the number of valid lines, and the size of the RECEIPTs that would be
     /// sent after the commit.
     pub fn take(&mut self, bytes: &[u8]) -> (u32, usize) {
-        let full = vec![false; self.session.gathered.checked.len()];
-        let context = FrameContext { now: self.opened, now_seconds: 0, full: &full };
+        let full_queues = vec![false; self.session.gathered.checked.len()];
+        let context = FrameContext { now: self.opened, now_seconds: 0, full: &full_queues };
+
         let mut rest = bytes;
-        while let Ok(Decoded::Frame(frame, bytes)) = self.decoder.decode(self.session.version(), rest) {
-            rest = &rest[bytes..];
+        while let Ok(Decoded::Frame(frame, frame_bytes)) = self.decoder.decode(self.session.version(), rest) {
+            rest = &rest[frame_bytes..];
             if let Action::Admit(_) = self.session.frame(&frame, context) {
                 self.session.admitted(Permissions::of_everybody());
                 self.decoder.open(None);
             }
         }
-        let gathered = &mut self.session.gathered;
-        let lines = gathered.checked.iter().map(|checked| checked.count()).sum();
-        gathered.checked.iter_mut().for_each(|checked| checked.clear());
-        (lines, std::mem::take(&mut gathered.receipts).frames.len())
+
+        let buffer = &mut self.session.gathered;
+        let valid_lines = buffer.checked.iter().map(|lines| lines.count()).sum();
+        for lines in &mut buffer.checked {
+            lines.clear();
+        }
+        let receipts = std::mem::take(&mut buffer.receipts);
+        (valid_lines, receipts.frames.len())
     }
 }

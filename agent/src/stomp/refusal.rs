@@ -31,10 +31,10 @@ pub(crate) enum Refusal {
     Body(&'static str),
     #[error("{command} is missing the {header} header: add it")]
     HeaderMissing { command: &'static str, header: &'static str },
-    #[error("unknown destination {asked:?}: use {known}")]
-    Destination { asked: String, known: String },
-    #[error("{asked:?} is a topic, but only queues are supported: use {known}")]
-    Topic { asked: String, known: String },
+    #[error("unknown destination {destination:?}: use {known_queues}")]
+    Destination { destination: String, known_queues: String },
+    #[error("{destination:?} is a topic, but only queues are supported: use {known_queues}")]
+    Topic { destination: String, known_queues: String },
     #[error("content-encoding {0:?} is not supported: send plain lines, without that header")]
     ContentEncoding(String),
     #[error(
@@ -47,9 +47,9 @@ pub(crate) enum Refusal {
     #[error(transparent)]
     OtherNode(#[from] OtherNode),
     #[error(
-        "the user {login:?} may not {what} {destination:?}: grant permission under `users` in the topology"
+        "the user {login:?} may not {operation} {destination:?}: grant permission under `users` in the topology"
     )]
-    NotAllowed { login: String, what: &'static str, destination: String },
+    NotAllowed { login: String, operation: &'static str, destination: String },
     #[error(
         "{0} sends metrics here, but this agent sends its metrics to {0}: give both agents the same topology, and \
          restart them"
@@ -63,8 +63,8 @@ pub(crate) enum Refusal {
     Selector,
     #[error("ack {0:?} is not supported: use auto, client or client-individual")]
     AckMode(String),
-    #[error("{name} {asked:?} is invalid: send a batch count, such as {name}:16")]
-    Prefetch { name: &'static str, asked: String },
+    #[error("{name} {value:?} is invalid: send a batch count, such as {name}:16")]
+    Prefetch { name: &'static str, value: String },
     #[error(
         "packetboat-prefetch-bytes {0:?} is invalid: send a byte count, such as packetboat-prefetch-bytes:4194304"
     )]

@@ -139,7 +139,7 @@ pub(super) enum Action {
 /// The caller's next step for a batch that was dispatched to a subscription.
 #[derive(Debug)]
 pub(super) enum Outgoing {
-    /// Write this frame. If no acknowledgement is needed, confirm `done` once the frame is written.
+    /// Write this frame. A delivery that needs no acknowledgement is included, to be confirmed after the write.
     Message { frame: Vec<u8>, is_for_code: bool, done: Option<Delivery>, left_out: LeftOut },
     /// The batch is corrupt. Set it aside with this reason.
     Damaged(Delivery, String),
@@ -148,34 +148,40 @@ pub(super) enum Outgoing {
 }
 
 impl Gathered {
-    fn new(queues: usize) -> Self {
-        Self { checked: std::iter::repeat_with(Checked::default).take(queues).collect(), ..Self::default() }
+    fn new(queue_count: usize) -> Self {
+        let lines_by_queue = std::iter::repeat_with(Checked::default).take(queue_count).collect();
+        Self { checked: lines_by_queue, ..Self::default() }
     }
 
     /// Total size of the valid lines.
     pub(super) fn lines_bytes(&self) -> usize {
-        self.checked.iter().map(|checked| checked.lines.len()).sum()
+        self.checked.iter().map(|buffer| buffer.lines.len()).sum()
     }
 
     /// Whether any empty buffer has excess capacity.
     pub(super) fn is_roomy(&self) -> bool {
-        self.checked.iter().any(|checked| checked.is_empty() && checked.lines.capacity() > ROOM_KEPT)
+        self.checked.iter().any(|buffer| buffer.is_empty() && buffer.lines.capacity() > ROOM_KEPT)
     }
 
     /// Frees the empty buffers.
     pub(super) fn release(&mut self) {
-        for checked in self.checked.iter_mut().filter(|checked| checked.is_empty()) {
-            *checked = Checked::default();
+        for buffer in self.checked.iter_mut().filter(|buffer| buffer.is_empty()) {
+            *buffer = Checked::default();
         }
     }
 }
 
 impl Session {
-    /// `number` identifies the session. Open transactions are charged to `share`, and the first subscription claims a
-    /// slot from `subscriber_place`.
-    pub(super) fn new(settings: Arc<Settings>, number: u64, share: Share, subscriber_place: Share) -> Self {
-        let queues = settings.destinations.len();
-        let transactions = Transactions::new(&settings.limits, queues, share);
+    /// `number` identifies the session. Open transactions are charged to `memory_share`, and the first subscription
+    /// claims `subscriber_slot`.
+    pub(super) fn new(
+        settings: Arc<Settings>,
+        number: u64,
+        memory_share: Share,
+        subscriber_slot: Share,
+    ) -> Self {
+        let queue_count = settings.destinations.len();
+        let transactions = Transactions::new(&settings.limits, queue_count, memory_share);
         Self {
             number,
             connected: false,
@@ -185,14 +191,14 @@ impl Session {
             version: Version::V1_0,
             transactions,
             subscriptions: Subscriptions::new(),
-            subscriber_place,
+            subscriber_place: subscriber_slot,
             peer: None,
             node: None,
             knows: Knows::default(),
             is_node: false,
             next_hop: None,
             news: settings.neighbours.news(),
-            gathered: Gathered::new(queues),
+            gathered: Gathered::new(queue_count),
             replies: Vec::new(),
             other_mesh: None,
             settings,
@@ -212,17 +218,25 @@ impl Session {
     /// Backpressure applies only to SEND, and only if the client has no open transaction or subscription. Ending a
     /// transaction frees memory and an ACK frees spool space, so the server must keep reading from those clients while
     /// the spool is full. It rejects their SENDs instead.
-    pub(super) fn waits_for(&self, frame: &Frame<'_>, full: &[bool]) -> Option<usize> {
+    pub(super) fn waits_for(&self, frame: &Frame<'_>, full_queues: &[bool]) -> Option<usize> {
         let is_draining = self.settings.is_draining;
-        if !(is_draining || full.contains(&true)) || frame.command != Command::Send || !self.connected {
+        let has_backpressure = is_draining || full_queues.contains(&true);
+        if !has_backpressure || frame.command != Command::Send || !self.connected {
             return None;
         }
         if self.watermark(frame).is_some() {
             return None;
         }
+
         // During a drain a SEND never waits long: its session is closed and its lines are counted as lost.
-        let must_be_heard = self.transactions.any_open() || self.subscriptions.any_open() && !is_draining;
-        self.queue(frame).ok().filter(|&queue| (is_draining || full[queue]) && !must_be_heard)
+        let must_keep_reading =
+            self.transactions.any_open() || (self.subscriptions.any_open() && !is_draining);
+        if must_keep_reading {
+            return None;
+        }
+
+        let queue = self.queue(frame).ok()?;
+        if is_draining || full_queues[queue] { Some(queue) } else { None }
     }
 
     /// Returns the session's next deadline, and the error to send if it passes.
@@ -237,7 +251,7 @@ impl Session {
 
     /// Processes the next frame of the client.
     pub(super) fn frame(&mut self, frame: &Frame<'_>, context: FrameContext<'_>) -> Action {
-        let action = match frame.command {
+        let result = match frame.command {
             Command::Connect | Command::Stomp => self.connect(frame),
             command if !self.connected => Err(Refusal::NotConnected(command.as_str())),
             command if command != Command::Send && !frame.body.is_empty() && self.version > Version::V1_0 => {
@@ -252,34 +266,50 @@ impl Session {
             Command::Unsubscribe => self.unsubscribe(frame),
             Command::Ack | Command::Nack => self.answer(frame),
         };
-        action.unwrap_or_else(|refusal| match (refusal, frame.header("receipt")) {
-            // The node sets this batch aside and continues with its other batches.
-            (Refusal::Batch(reason), Some(_)) if self.knows.refused_receipt => {
-                self.reply(frame, Some(("packetboat-refused", encode::one_line(&reason).as_bytes())), 0);
-                Action::GoOn
-            }
-            (refusal, receipt) => self.refuse(refusal, receipt.as_deref()),
-        })
+
+        match result {
+            Ok(action) => action,
+            Err(error) => self.reject_frame(frame, error),
+        }
     }
 
-    /// Closes the session with an ERROR. `receipt` is the header of the offending frame.
-    pub(super) fn refuse(&self, refusal: Refusal, receipt: Option<&[u8]>) -> Action {
-        let more: &[(&str, &[u8])] = match refusal {
+    /// Reports `error` in the RECEIPT for `frame` if the client supports that, and closes the session otherwise.
+    fn reject_frame(&mut self, frame: &Frame<'_>, error: Refusal) -> Action {
+        let receipt_id = frame.header("receipt");
+
+        if let Refusal::Batch(reason) = &error
+            && receipt_id.is_some()
+            && self.knows.refused_receipt
+        {
+            // The node sets this batch aside and continues with its other batches.
+            let reason = encode::one_line(reason);
+            self.reply(frame, Some(("packetboat-refused", reason.as_bytes())), 0);
+            return Action::GoOn;
+        }
+
+        self.refuse(error, receipt_id.as_deref())
+    }
+
+    /// Closes the session with an ERROR. `receipt_id` is the `receipt` header of the offending frame.
+    pub(super) fn refuse(&self, error: Refusal, receipt_id: Option<&[u8]>) -> Action {
+        let extra_headers: &[(&str, &[u8])] = match error {
             // STOMP 1.2, "Protocol Negotiation": the ERROR lists the versions.
             Refusal::Version(_) => &[("version", b"1.0,1.1,1.2")],
             // This header makes a node set the batch aside even if it does not support rejection by RECEIPT.
             Refusal::Batch(_) => &[("packetboat-refused", b"batch")],
             _ => &[],
         };
-        let mut last = Vec::new();
-        encode::error(self.version, &refusal.to_string(), receipt, more, &mut last);
-        Action::Close { last, why: Some(refusal) }
+
+        let mut final_frames = Vec::new();
+        encode::error(self.version, &error.to_string(), receipt_id, extra_headers, &mut final_frames);
+        Action::Close { last: final_frames, why: Some(error) }
     }
 
     fn connect(&mut self, frame: &Frame<'_>) -> Result<Action, Refusal> {
         if self.connected || self.negotiated.is_some() {
             return Err(Refusal::Reconnected(frame.command.as_str()));
         }
+
         // During a drain, admit only clients that may fetch the backlog. A producer that cannot connect keeps its
         // metrics.
         let is_node = frame.header("packetboat-node").is_some();
@@ -287,33 +317,59 @@ impl Session {
         if self.settings.is_draining && !may_fetch {
             return Err(Refusal::Drained);
         }
+
         let version = negotiate::version(frame)?;
-        let beats = negotiate::beats(frame, version, &self.settings)?;
-        let header = |name| frame.header(name).map(|value| value.into_owned());
-        self.node = header("packetboat-node");
-        self.knows = Knows::read(&header(wire::KNOWS).unwrap_or_default());
-        self.negotiated = Some((version, beats));
-        Ok(Action::Admit(Credentials { login: header("login"), passcode: header("passcode") }))
+        let heartbeats = negotiate::beats(frame, version, &self.settings)?;
+
+        let owned_header = |name| frame.header(name).map(|value| value.into_owned());
+        self.node = owned_header("packetboat-node");
+        self.knows = Knows::read(&owned_header(wire::KNOWS).unwrap_or_default());
+        self.negotiated = Some((version, heartbeats));
+        Ok(Action::Admit(Credentials { login: owned_header("login"), passcode: owned_header("passcode") }))
     }
 
     /// Opens the session for a client that was admitted with `permissions`.
     pub(super) fn admitted(&mut self, permissions: Permissions) -> Action {
-        let Some((version, beats)) = self.negotiated.take() else { return Action::GoOn };
+        let Some((version, heartbeats)) = self.negotiated.take() else { return Action::GoOn };
         self.version = version;
         self.connected = true;
-        if let Err(other) = self.identify(permissions) {
-            return self.refuse(other.into(), None);
+
+        if let Err(error) = self.identify(permissions) {
+            return self.refuse(error.into(), None);
         }
-        self.knows.series &= self.is_node;
+        if !self.is_node {
+            // Only nodes may use dictionary encoding.
+            self.knows.series = false;
+        }
+
+        self.queue_connected_frame();
+        Action::Open(heartbeats)
+    }
+
+    /// Returns the value of the `packetboat-encodings` header for this client.
+    fn offered_encodings(&self) -> String {
         // Only nodes with a link may send compressed frames. Other clients send plain lines.
-        let forms = if self.peer.is_some() { "plain,zstd,remote-write" } else { "plain" };
-        let more =
-            [(wire::SERIES, self.knows.series), (wire::WATERMARKS, self.knows.watermarks && self.is_node)];
-        let more = more.into_iter().filter_map(|(name, is_offered)| is_offered.then_some(name));
-        let encodings = Vec::from_iter([forms].into_iter().chain(more)).join(",");
-        let Settings { beats_offered, beats_wished, .. } = *self.settings;
+        let body_encodings = if self.peer.is_some() { "plain,zstd,remote-write" } else { "plain" };
+
+        let mut encodings = vec![body_encodings];
+        if self.knows.series {
+            encodings.push(wire::SERIES);
+        }
+        if self.knows.watermarks && self.is_node {
+            encodings.push(wire::WATERMARKS);
+        }
+        encodings.join(",")
+    }
+
+    /// Queues the response to CONNECT (STOMP 1.2, "CONNECTED Frame").
+    fn queue_connected_frame(&mut self) {
+        let version = self.version;
+        let encodings = self.offered_encodings();
         let session = format!("packetboat-{}", self.number);
-        let heart_beat = format!("{},{}", beats_offered.as_millis(), beats_wished.as_millis());
+        let offered_ms = self.settings.beats_offered.as_millis();
+        let requested_ms = self.settings.beats_wished.as_millis();
+        let heart_beat = format!("{offered_ms},{requested_ms}");
+
         let mut headers: Vec<(&str, &[u8])> = vec![
             ("version", version.as_str().as_bytes()),
             ("session", session.as_bytes()),
@@ -325,8 +381,8 @@ impl Session {
         if version > Version::V1_0 {
             headers.push(("heart-beat", heart_beat.as_bytes()));
         }
+
         encode::frame(version, "CONNECTED", &headers, b"", &mut self.replies);
-        Action::Open(beats)
     }
 
     /// Determines whether the client is a node, and its effective permissions.
@@ -334,10 +390,17 @@ impl Session {
         let node = self.node.as_deref();
         self.is_node = Peers::is_node(&permissions, node);
         self.peer = self.settings.peers.trusted(&permissions, node)?;
-        let is_client = |hop: &&String| self.peer.is_none() && node == Some(hop.as_bytes());
-        self.next_hop = self.settings.next_hops.iter().find(is_client).cloned();
+        self.next_hop = if self.peer.is_some() {
+            None
+        } else {
+            self.settings.next_hops.iter().find(|hop| node == Some(hop.as_bytes())).cloned()
+        };
+
         // In addition to its user's permissions, a node may always send its self-metrics.
-        self.permissions = self.peer.as_ref().map_or(permissions, |peer| peer.permissions().clone());
+        self.permissions = match &self.peer {
+            Some(peer) => peer.permissions().clone(),
+            None => permissions,
+        };
         Ok(())
     }
 
@@ -348,20 +411,28 @@ impl Session {
         settings: Arc<Settings>,
         permissions: Option<Permissions>,
     ) -> Result<(), Refusal> {
-        let before = std::mem::replace(&mut self.settings, settings);
+        let old_settings = std::mem::replace(&mut self.settings, settings);
         let queues = &self.settings.destinations;
-        let numbers = queues.iter().map(|name| before.destinations.iter().position(|old| old == name));
-        self.transactions.renumber(&numbers.collect::<Vec<_>>())?;
+        let old_indexes: Vec<_> = queues
+            .iter()
+            .map(|name| old_settings.destinations.iter().position(|old_name| old_name == name))
+            .collect();
+        self.transactions.renumber(&old_indexes)?;
         self.gathered = Gathered::new(queues.len());
         self.news = self.settings.neighbours.news();
-        let before = self.permissions.clone();
+
+        let old_permissions = self.permissions.clone();
         let was_peer = self.is_peer();
-        permissions.map_or(Ok(()), |permissions| self.identify(permissions))?;
-        if self.subscriptions.any_open() && (self.permissions != before || self.is_peer() != was_peer) {
+        if let Some(permissions) = permissions {
+            self.identify(permissions)?;
+        }
+
+        let has_new_permissions = self.permissions != old_permissions;
+        if self.subscriptions.any_open() && (has_new_permissions || self.is_peer() != was_peer) {
             return Err(Refusal::Reloaded);
         }
         // An open transaction may contain lines that are no longer permitted.
-        if self.transactions.any_open() && self.permissions != before {
+        if self.transactions.any_open() && has_new_permissions {
             return Err(Refusal::TransactionPermissions);
         }
         Ok(())
@@ -379,12 +450,14 @@ impl Session {
 
     /// Whether a batch has already passed through this node. Agents with different topologies can form a routing loop.
     fn has_been_here(&self, frame: &Frame<'_>) -> bool {
-        let is_ours =
+        let is_same_mesh =
             frame.header("packetboat-mesh").is_some_and(|mesh| *mesh == *self.settings.mesh.as_bytes());
-        let hops = frame.header("packetboat-hops").filter(|_| is_ours);
-        hops.is_some_and(|hops| {
-            hops.split(|&byte| byte == b',').any(|hop| hop == self.settings.node.as_bytes())
-        })
+        if !is_same_mesh {
+            return false;
+        }
+
+        let Some(hops) = frame.header("packetboat-hops") else { return false };
+        hops.split(|&byte| byte == b',').any(|hop| hop == self.settings.node.as_bytes())
     }
 
     fn send(&mut self, frame: &Frame<'_>, context: FrameContext<'_>) -> Result<Action, Refusal> {
@@ -393,9 +466,10 @@ impl Session {
         if !self.permissions.may_send(destination) {
             return Err(self.not_allowed("SEND to", destination));
         }
-        if let Some(watermark) = self.watermark(frame) {
-            return Ok(watermark);
+        if let Some(action) = self.watermark(frame) {
+            return Ok(action);
         }
+
         if let Some(node) = &self.next_hop {
             // Metrics would loop between the two agents.
             return Err(Refusal::NextHop(node.clone()));
@@ -403,12 +477,14 @@ impl Session {
         if self.peer.is_none() && self.has_been_here(frame) {
             return Err(Refusal::Loop);
         }
+
         if self.settings.is_draining {
             return Err(Refusal::Drained);
         }
         if context.full[queue] {
             return Err(Refusal::SpoolFull);
         }
+
         if let Some(mesh) = frame.header("packetboat-mesh")
             && *mesh != *self.settings.mesh.as_bytes()
         {
@@ -417,6 +493,8 @@ impl Session {
         if let Some(action) = self.pass(frame, queue, context)? {
             return Ok(action);
         }
+
+        // From here on, the body is treated as a producer's plain lines.
         if let Some(encoding) = frame.header("content-encoding")
             && &*encoding != b"identity"
         {
@@ -434,15 +512,21 @@ impl Session {
         if !self.is_node || !frame.body.is_empty() || frame.header("receipt").is_some() {
             return None;
         }
+
         let watermark = wire::read_watermark(&frame.header(wire::WATERMARK)?);
-        Some(self.peer.clone().map_or(Action::GoOn, |peer| Action::Watermark(peer, watermark)))
+        match &self.peer {
+            Some(peer) => Some(Action::Watermark(peer.clone(), watermark)),
+            None => Some(Action::GoOn),
+        }
     }
 
     /// Validates and buffers the lines that a producer sent in `frame`.
     fn gather(&mut self, lines: &[u8], queue: usize, frame: &Frame<'_>, context: FrameContext<'_>) -> Action {
-        let refused =
-            check(lines, self.rule(), context, &self.permissions, &mut self.gathered.checked[queue]);
-        self.gathered.receipts.add(self.version, frame, refused);
+        let validator = self.rule();
+        let buffer = &mut self.gathered.checked[queue];
+        let rejected_lines = check(lines, validator, context, &self.permissions, buffer);
+
+        self.gathered.receipts.add(self.version, frame, rejected_lines);
         Action::GoOn
     }
 
@@ -459,10 +543,12 @@ impl Session {
         frame: &Frame<'_>,
         context: FrameContext<'_>,
     ) -> Result<Action, Refusal> {
-        let rule = self.rule();
-        let check = |checked: &mut Checked| check(frame.body, rule, context, &self.permissions, checked);
-        let refused = self.transactions.add(name, queue, frame.body.len(), check)?;
-        self.reply(frame, Some(BUFFERED), refused);
+        let validator = self.rule();
+        let rejected_lines = self.transactions.add(name, queue, frame.body.len(), |buffer| {
+            check(frame.body, validator, context, &self.permissions, buffer)
+        })?;
+
+        self.reply(frame, Some(BUFFERED), rejected_lines);
         Ok(Action::GoOn)
     }
 
@@ -478,6 +564,7 @@ impl Session {
             return Ok(None);
         }
         self.knows.learn(|name| frame.header(name).is_some());
+
         let Some(peer) = self.peer.clone() else {
             // A node without a declared link sends plain lines. It deletes them even if the RECEIPT reports that all
             // were rejected.
@@ -486,9 +573,11 @@ impl Session {
             }
             return Ok(None);
         };
+
         let Some(decoded) = node_batch::read(frame, &self.settings)? else { return Ok(None) };
         self.permit(&decoded.lines)?;
         if decoded.other_mesh.is_some() {
+            // Node names may repeat across meshes, so the batch is accepted like a producer's lines.
             return Ok(Some(self.gather(&decoded.lines, queue, frame, context)));
         }
         Ok(Some(Action::Pass { queue, peer, decoded, receipts: self.receipts(frame, 0) }))
@@ -496,32 +585,43 @@ impl Session {
 
     /// Rejects a batch if none of its lines are permitted. This indicates a missing permission, so the sending node
     /// keeps the batch until its user is granted that permission.
-    fn permit(&self, lines: &[u8]) -> Result<(), Refusal> {
-        let of_request =
-            (self.permissions.has_prefixes() && is_request(lines)).then(|| to_lines(lines).ok()).flatten();
-        if !self.permissions.allows_none(of_request.as_ref().map_or(lines, |(lines, _)| lines)) {
+    fn permit(&self, body: &[u8]) -> Result<(), Refusal> {
+        // Prefixes apply to lines, so a remote write request is converted first.
+        let is_forbidden = if self.permissions.has_prefixes()
+            && is_request(body)
+            && let Ok((lines, _)) = to_lines(body)
+        {
+            self.permissions.allows_none(&lines)
+        } else {
+            self.permissions.allows_none(body)
+        };
+        if !is_forbidden {
             return Ok(());
         }
+
         let login = self.permissions.login().unwrap_or_default();
         Err(Refusal::Batch(format!("the `prefixes` of user `{login}` allow none of its metrics")))
     }
 
     /// Returns the index of the frame's destination queue.
     fn queue(&self, frame: &Frame<'_>) -> Result<usize, Refusal> {
-        let known = &self.settings.destinations;
-        let asked = required(frame, "destination")?;
-        if let Some(queue) = known.iter().position(|destination| destination.as_bytes() == &*asked) {
-            return Ok(queue);
+        let queues = &self.settings.destinations;
+        let destination = required(frame, "destination")?;
+        if let Some(index) = queues.iter().position(|name| name.as_bytes() == &*destination) {
+            return Ok(index);
         }
-        let known = known.join(", ");
-        let is_topic = asked.starts_with(b"/topic/");
-        let asked = quoted(&asked);
-        Err(if is_topic { Refusal::Topic { asked, known } } else { Refusal::Destination { asked, known } })
+
+        let known_queues = queues.join(", ");
+        if destination.starts_with(b"/topic/") {
+            Err(Refusal::Topic { destination: quoted(&destination), known_queues })
+        } else {
+            Err(Refusal::Destination { destination: quoted(&destination), known_queues })
+        }
     }
 
-    fn not_allowed(&self, what: &'static str, destination: &str) -> Refusal {
+    fn not_allowed(&self, operation: &'static str, destination: &str) -> Refusal {
         let login = self.permissions.login().unwrap_or_default().to_owned();
-        Refusal::NotAllowed { login, what, destination: destination.to_owned() }
+        Refusal::NotAllowed { login, operation, destination: destination.to_owned() }
     }
 
     fn begin(&mut self, frame: &Frame<'_>, context: FrameContext<'_>) -> Result<Action, Refusal> {
@@ -533,26 +633,34 @@ impl Session {
 
     fn commit(&mut self, frame: &Frame<'_>, context: FrameContext<'_>) -> Result<Action, Refusal> {
         let name = required(frame, "transaction")?;
-        let ended = self.transactions.end(&name)?;
-        if self.settings.is_draining && ended.checked.iter().any(|checked| !checked.is_empty()) {
+        let transaction = self.transactions.end(&name)?;
+
+        if self.settings.is_draining && transaction.checked.iter().any(|lines| !lines.is_empty()) {
             return Err(Refusal::Drained);
         }
-        let mut sent = ended.checked.iter().zip(context.full);
-        if sent.any(|(checked, &full)| full && !checked.is_empty()) {
-            return Err(Refusal::SpoolFull);
-        }
-        let receipts = self.receipts(frame, ended.checked.iter().map(Checked::refused_count).sum());
-        let mut acked = Vec::new();
-        for BufferedAck { named, is_ack } in ended.answers {
-            let deliveries = self.subscriptions.take(&named);
-            if is_ack {
-                acked.extend(deliveries);
-            } else {
-                deliveries.into_iter().for_each(Delivery::refused);
+        for (lines, &is_full) in transaction.checked.iter().zip(context.full) {
+            if is_full && !lines.is_empty() {
+                return Err(Refusal::SpoolFull);
             }
         }
-        let lines = Gathered { checked: ended.checked, receipts };
-        Ok(Action::Commit(CommittedTransaction { lines, acked }, ended.share))
+
+        let rejected_lines = transaction.checked.iter().map(Checked::refused_count).sum();
+        let receipts = self.receipts(frame, rejected_lines);
+
+        let mut acked_deliveries = Vec::new();
+        for BufferedAck { named: messages, is_ack } in transaction.answers {
+            let deliveries = self.subscriptions.take(&messages);
+            if is_ack {
+                acked_deliveries.extend(deliveries);
+            } else {
+                for delivery in deliveries {
+                    delivery.refused();
+                }
+            }
+        }
+
+        let lines = Gathered { checked: transaction.checked, receipts };
+        Ok(Action::Commit(CommittedTransaction { lines, acked: acked_deliveries }, transaction.share))
     }
 
     fn abort(&mut self, frame: &Frame<'_>) -> Result<Action, Refusal> {
@@ -562,32 +670,37 @@ impl Session {
         Ok(Action::GoOn)
     }
 
-    /// Queues an immediate RECEIPT if `frame` requests one. `refused` is the number of rejected lines.
-    fn reply(&mut self, frame: &Frame<'_>, header: Option<(&str, &[u8])>, refused: u64) {
+    /// Queues an immediate RECEIPT if `frame` requests one.
+    fn reply(&mut self, frame: &Frame<'_>, extra_header: Option<(&str, &[u8])>, rejected_lines: u64) {
         if let Some(id) = frame.header("receipt") {
-            encode::receipt(self.version, &id, header, refused, &mut self.replies);
+            encode::receipt(self.version, &id, extra_header, rejected_lines, &mut self.replies);
         }
     }
 
     /// Returns the RECEIPT for `frame`, if it requests one.
-    fn receipts(&self, frame: &Frame<'_>, refused: u64) -> Receipts {
+    fn receipts(&self, frame: &Frame<'_>, rejected_lines: u64) -> Receipts {
         let mut receipts = Receipts::default();
-        receipts.add(self.version, frame, refused);
+        receipts.add(self.version, frame, rejected_lines);
         receipts
     }
 }
 
 impl Receipts {
-    /// Reports `more` rejected lines in the first RECEIPT.
-    pub(super) fn add_refused(&mut self, version: Version, more: u64) {
-        let Some(id) = self.first.as_ref().filter(|_| more > 0) else { return };
-        let [old, new] = [self.first_refused, self.first_refused + more].map(|refused| {
-            let mut frame = Vec::new();
-            encode::receipt(version, id, None, refused, &mut frame);
-            frame
-        });
-        self.frames.splice(..old.len(), new);
-        self.first_refused += more;
+    /// Adds `rejected_lines` to the count that the first RECEIPT reports.
+    pub(super) fn add_refused(&mut self, version: Version, rejected_lines: u64) {
+        if rejected_lines == 0 {
+            return;
+        }
+        let Some(id) = &self.first else { return };
+
+        // Encode the current RECEIPT again, to find out how many bytes to replace.
+        let mut old_frame = Vec::new();
+        encode::receipt(version, id, None, self.first_refused, &mut old_frame);
+
+        self.first_refused += rejected_lines;
+        let mut new_frame = Vec::new();
+        encode::receipt(version, id, None, self.first_refused, &mut new_frame);
+        self.frames.splice(..old_frame.len(), new_frame);
     }
 
     /// Adds the RECEIPTs of later frames.
@@ -599,13 +712,15 @@ impl Receipts {
         }
     }
 
-    /// Adds a RECEIPT if `frame` requests one. `refused` is the number of rejected lines.
-    fn add(&mut self, version: Version, frame: &Frame<'_>, refused: u64) {
+    /// Adds a RECEIPT if `frame` requests one.
+    fn add(&mut self, version: Version, frame: &Frame<'_>, rejected_lines: u64) {
         let Some(id) = frame.header("receipt") else { return };
+
         if self.frames.is_empty() {
-            (self.first, self.first_refused) = (Some(id.to_vec()), refused);
+            self.first = Some(id.to_vec());
+            self.first_refused = rejected_lines;
         }
-        encode::receipt(version, &id, None, refused, &mut self.frames);
+        encode::receipt(version, &id, None, rejected_lines, &mut self.frames);
     }
 }
 
@@ -616,16 +731,18 @@ type Rule = fn(&[u8], i64, &mut Checked);
 /// rejected lines.
 fn check(
     body: &[u8],
-    rule: Rule,
+    validator: Rule,
     context: FrameContext<'_>,
     permissions: &Permissions,
-    checked: &mut Checked,
+    buffer: &mut Checked,
 ) -> u64 {
-    let refused = checked.refused_count();
-    let passed = checked.count();
-    rule(body, context.now_seconds, checked);
-    permissions.refuse_names(checked, passed);
-    checked.refused_count() - refused
+    let rejected_before = buffer.refused_count();
+    let valid_before = buffer.count();
+
+    validator(body, context.now_seconds, buffer);
+    permissions.refuse_names(buffer, valid_before);
+
+    buffer.refused_count() - rejected_before
 }
 
 #[cfg(test)]

@@ -56,16 +56,24 @@ pub(super) struct Subscription {
 /// The message numbers that an ACK or NACK covers.
 pub(super) type Named = Vec<u64>;
 
-/// A session's open subscriptions and unacknowledged deliveries (`L`).
+/// A session's open subscriptions and unacknowledged deliveries (`D`).
 #[derive(Debug)]
-pub(super) struct Subscriptions<L> {
+pub(super) struct Subscriptions<D> {
     open: Vec<Subscription>,
-    unacked: BTreeMap<u64, (u32, L)>,
+    /// Keyed by message number.
+    unacked: BTreeMap<u64, UnackedDelivery<D>>,
     next_subscription: u32,
     next_message: u64,
 }
 
-impl<L> Subscriptions<L> {
+/// A delivery that was sent as a MESSAGE and awaits its ACK or NACK.
+#[derive(Debug)]
+struct UnackedDelivery<D> {
+    subscription: u32,
+    delivery: D,
+}
+
+impl<D> Subscriptions<D> {
     pub(super) fn new() -> Self {
         Self { open: Vec::new(), unacked: BTreeMap::new(), next_subscription: 0, next_message: 0 }
     }
@@ -76,7 +84,7 @@ impl<L> Subscriptions<L> {
 
     /// The subscription of that number, unless it is closed.
     pub(super) fn get(&self, number: u32) -> Option<&Subscription> {
-        self.open.iter().find(|open| open.number == number)
+        self.open.iter().find(|subscription| subscription.number == number)
     }
 
     /// Opens the subscription that `frame` requests (STOMP 1.2, "SUBSCRIBE") on the queue with index `queue`. Only
@@ -96,28 +104,33 @@ impl<L> Subscriptions<L> {
         if id.is_none() && version > Version::V1_0 {
             return Err(Refusal::HeaderMissing { command: "SUBSCRIBE", header: "id" });
         }
-        let is_taken = |open: &Subscription| match &id {
-            Some(id) => open.id.as_ref() == Some(id),
-            None => open.id.is_none() && open.destination == destination,
+
+        let is_duplicate = |subscription: &Subscription| match &id {
+            Some(id) => subscription.id.as_ref() == Some(id),
+            None => subscription.id.is_none() && subscription.destination == destination,
         };
-        if self.open.iter().any(is_taken) {
+        if self.open.iter().any(is_duplicate) {
             return Err(Refusal::SubscriptionOpen(quoted(id.as_deref().unwrap_or(destination))));
         }
         if self.open.len() == OPEN_MAX {
             return Err(Refusal::SubscriptionCount(OPEN_MAX));
         }
+
+        let ack_mode = ack_mode(frame)?;
+        let prefetch = match frame.header(wire::PREFETCH_BYTES) {
+            Some(value) if is_node => Prefetch::Bytes(prefetch_bytes(&value)?),
+            _ => Prefetch::Count(prefetch(frame)?),
+        };
+
         let subscription = Subscription {
             number: self.next_subscription,
             id,
             queue,
             destination: destination.to_vec(),
-            ack: ack_mode(frame)?,
-            prefetch: match frame.header(wire::PREFETCH_BYTES).filter(|_| is_node) {
-                Some(asked) => Prefetch::Bytes(prefetch_bytes(&asked)?),
-                None => Prefetch::Count(prefetch(frame)?),
-            },
+            ack: ack_mode,
+            prefetch,
             takes_frames: is_node && frame.header("packetboat-wire").as_deref() == Some(b"1"),
-            lane: lane(frame).filter(|_| is_node),
+            lane: if is_node { lane(frame) } else { None },
         };
         self.next_subscription += 1;
         self.open.push(subscription.clone());
@@ -126,29 +139,34 @@ impl<L> Subscriptions<L> {
 
     /// Closes the subscription that `frame` names (STOMP 1.2, "UNSUBSCRIBE"). Returns its number and its
     /// unacknowledged deliveries.
-    pub(super) fn unsubscribe(&mut self, frame: &Frame<'_>) -> Result<(u32, Vec<L>), Refusal> {
+    pub(super) fn unsubscribe(&mut self, frame: &Frame<'_>) -> Result<(u32, Vec<D>), Refusal> {
         let id = frame.header("id");
         let destination = frame.header("destination");
-        let is_meant = |open: &Subscription| match (&id, &destination) {
-            (Some(id), _) => open.id.as_deref() == Some(&**id),
+        let is_target = |subscription: &Subscription| match (&id, &destination) {
+            (Some(id), _) => subscription.id.as_deref() == Some(&**id),
             // STOMP 1.0, "UNSUBSCRIBE": a subscription without an id is named by its destination.
-            (None, Some(destination)) => open.id.is_none() && open.destination == **destination,
+            (None, Some(destination)) => {
+                subscription.id.is_none() && subscription.destination == **destination
+            }
             (None, None) => false,
         };
-        let Some(index) = self.open.iter().position(is_meant) else {
+
+        let Some(index) = self.open.iter().position(is_target) else {
             return Err(match id.or(destination) {
-                Some(asked) => Refusal::SubscriptionUnknown(quoted(&asked)),
+                Some(name) => Refusal::SubscriptionUnknown(quoted(&name)),
                 None => Refusal::HeaderMissing { command: "UNSUBSCRIBE", header: "id" },
             });
         };
-        let closed = self.open.remove(index).number;
-        Ok((closed, self.take(&self.of(closed, ..))))
+
+        let number = self.open.remove(index).number;
+        let unacked_messages = self.of(number, ..);
+        Ok((number, self.take(&unacked_messages)))
     }
 
     /// Assigns a number to the next message of a subscription, and keeps `delivery` until it is acknowledged.
-    pub(super) fn send(&mut self, subscription: u32, delivery: L) -> u64 {
+    pub(super) fn send(&mut self, subscription: u32, delivery: D) -> u64 {
         let number = self.next_message();
-        self.unacked.insert(number, (subscription, delivery));
+        self.unacked.insert(number, UnackedDelivery { subscription, delivery });
         number
     }
 
@@ -166,35 +184,51 @@ impl<L> Subscriptions<L> {
         if frame.command == Command::Nack && version == Version::V1_0 {
             return Err(Refusal::NackVersion);
         }
-        let id = required(frame, if version == Version::V1_2 { "id" } else { "message-id" })?;
-        let unknown = || Refusal::MessageUnknown { command, id: quoted(&id) };
-        let (subscription, message) = numbers(&id).ok_or_else(unknown)?;
+
+        let id_header = if version == Version::V1_2 { "id" } else { "message-id" };
+        let id = required(frame, id_header)?;
+        let unknown_message = || Refusal::MessageUnknown { command, id: quoted(&id) };
+        let (subscription, message) = numbers(&id).ok_or_else(unknown_message)?;
         if subscription >= self.next_subscription || message >= self.next_message {
-            return Err(unknown());
+            return Err(unknown_message());
         }
+
         // STOMP 1.1, "ACK": the `subscription` header must match. In 1.0 some clients send `undefined`.
         if version == Version::V1_1 {
-            let named = required(frame, "subscription")?;
-            if self.get(subscription).is_some_and(|open| open.id.as_deref() != Some(&*named)) {
-                return Err(unknown());
+            let subscription_id = required(frame, "subscription")?;
+            if self.get(subscription).is_some_and(|open| open.id.as_deref() != Some(&*subscription_id)) {
+                return Err(unknown_message());
             }
         }
-        Ok(match self.get(subscription).map(|open| open.ack) {
-            None | Some(AckMode::Auto) => Named::new(),
-            Some(AckMode::Client) => self.of(subscription, ..=message),
-            Some(AckMode::ClientIndividual) => self.of(subscription, message..=message),
+
+        let Some(open_subscription) = self.get(subscription) else {
+            return Ok(Named::new());
+        };
+        Ok(match open_subscription.ack {
+            AckMode::Auto => Named::new(),
+            AckMode::Client => self.of(subscription, ..=message),
+            AckMode::ClientIndividual => self.of(subscription, message..=message),
         })
     }
 
     /// Removes these messages and returns their deliveries. Messages that are already gone are left out.
-    pub(super) fn take(&mut self, named: &[u64]) -> Vec<L> {
-        named.iter().filter_map(|number| self.unacked.remove(number)).map(|(_, delivery)| delivery).collect()
+    pub(super) fn take(&mut self, messages: &[u64]) -> Vec<D> {
+        let mut deliveries = Vec::new();
+        for number in messages {
+            if let Some(message) = self.unacked.remove(number) {
+                deliveries.push(message.delivery);
+            }
+        }
+        deliveries
     }
 
     /// The unacknowledged messages of a subscription that have these `numbers`.
     fn of(&self, subscription: u32, numbers: impl RangeBounds<u64>) -> Named {
-        let unacked = self.unacked.range(numbers);
-        unacked.filter(|(_, (owner, _))| *owner == subscription).map(|(&number, _)| number).collect()
+        self.unacked
+            .range(numbers)
+            .filter(|(_, message)| message.subscription == subscription)
+            .map(|(&number, _)| number)
+            .collect()
     }
 }
 
@@ -203,16 +237,21 @@ pub(super) fn message_id(subscription: u32, message: u64) -> String {
     format!("{subscription}-{message}")
 }
 
+/// Splits a message ID into its subscription number and message number.
 fn numbers(id: &[u8]) -> Option<(u32, u64)> {
     let (subscription, message) = std::str::from_utf8(id).ok()?.split_once('-')?;
     Some((subscription.parse().ok()?, message.parse().ok()?))
 }
 
 fn lane(frame: &Frame<'_>) -> Option<Lane> {
-    let asked = frame.header(wire::LANE)?;
-    [(wire::FRESH, Lane::Fresh), (wire::BACKLOG, Lane::Backlog)]
-        .into_iter()
-        .find_map(|(name, lane)| (*asked == *name.as_bytes()).then_some(lane))
+    let name = frame.header(wire::LANE)?;
+    if *name == *wire::FRESH.as_bytes() {
+        Some(Lane::Fresh)
+    } else if *name == *wire::BACKLOG.as_bytes() {
+        Some(Lane::Backlog)
+    } else {
+        None
+    }
 }
 
 fn ack_mode(frame: &Frame<'_>) -> Result<AckMode, Refusal> {
@@ -227,22 +266,23 @@ fn ack_mode(frame: &Frame<'_>) -> Result<AckMode, Refusal> {
 /// Returns the prefetch count that a SUBSCRIBE requests. RabbitMQ's header takes precedence over ActiveMQ's. Zero and
 /// negative numbers mean "no limit", as in RabbitMQ, and yield the maximum.
 fn prefetch(frame: &Frame<'_>) -> Result<usize, Refusal> {
-    let asked = |name| Some((name, frame.header(name)?));
-    let Some((name, value)) = asked("prefetch-count").or_else(|| asked("activemq.prefetchSize")) else {
-        return Ok(PREFETCH);
-    };
-    let number = std::str::from_utf8(&value).ok().and_then(|text| text.trim().parse::<i64>().ok());
-    match number {
-        Some(..=0) => Ok(PREFETCH_MAX),
-        Some(number) => Ok(usize::try_from(number).map_or(PREFETCH_MAX, |number| number.min(PREFETCH_MAX))),
-        None => Err(Refusal::Prefetch { name, asked: quoted(&value) }),
+    for name in ["prefetch-count", "activemq.prefetchSize"] {
+        let Some(value) = frame.header(name) else { continue };
+
+        let count = std::str::from_utf8(&value).ok().and_then(|text| text.trim().parse::<i64>().ok());
+        return match count {
+            Some(..=0) => Ok(PREFETCH_MAX),
+            Some(count) => Ok(usize::try_from(count).unwrap_or(usize::MAX).min(PREFETCH_MAX)),
+            None => Err(Refusal::Prefetch { name, value: quoted(&value) }),
+        };
     }
+    Ok(PREFETCH)
 }
 
 /// Parses the prefetch size that a node requests with [`wire::PREFETCH_BYTES`].
-fn prefetch_bytes(asked: &[u8]) -> Result<usize, Refusal> {
-    let bytes = std::str::from_utf8(asked).ok().and_then(|text| text.parse::<u64>().ok());
-    let bytes = bytes.ok_or_else(|| Refusal::PrefetchBytes(quoted(asked)))?;
+fn prefetch_bytes(value: &[u8]) -> Result<usize, Refusal> {
+    let bytes = std::str::from_utf8(value).ok().and_then(|text| text.parse::<u64>().ok());
+    let bytes = bytes.ok_or_else(|| Refusal::PrefetchBytes(quoted(value)))?;
     Ok(usize::try_from(bytes).unwrap_or(usize::MAX).clamp(1, PREFETCH_BYTES_MAX))
 }
 

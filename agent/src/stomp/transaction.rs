@@ -52,14 +52,14 @@ pub(super) struct TransactionContent {
 }
 
 impl Transactions {
-    pub(super) fn new(limits: &SessionLimits, queues: usize, share: Share) -> Self {
+    pub(super) fn new(limits: &SessionLimits, queue_count: usize, memory_share: Share) -> Self {
         Self {
             count_max: limits.transactions,
             bytes_max: limits.transaction_bytes,
             time_max: limits.transaction_time,
-            queues,
+            queues: queue_count,
             open: Vec::new(),
-            share,
+            share: memory_share,
         }
     }
 
@@ -69,80 +69,97 @@ impl Transactions {
 
     /// Returns the deadline of the oldest transaction, and the error to send if it passes.
     pub(super) fn next_due(&self) -> Option<(Instant, Refusal)> {
-        let oldest = self.open.iter().min_by_key(|open| open.begun)?;
-        let refusal =
-            Refusal::TransactionTime { name: quoted(&oldest.name), seconds: self.time_max.as_secs() };
-        Some((oldest.begun + self.time_max, refusal))
+        let oldest = self.open.iter().min_by_key(|transaction| transaction.begun)?;
+        let error = Refusal::TransactionTime { name: quoted(&oldest.name), seconds: self.time_max.as_secs() };
+        Some((oldest.begun + self.time_max, error))
     }
 
     /// Extends all deadlines, to exclude time in which the server was not reading from the client.
-    pub(super) fn postpone(&mut self, by: Duration) {
-        self.open.iter_mut().for_each(|open| open.begun += by);
+    pub(super) fn postpone(&mut self, delay: Duration) {
+        for transaction in &mut self.open {
+            transaction.begun += delay;
+        }
     }
 
     pub(super) fn begin(&mut self, name: &[u8], now: Instant) -> Result<(), Refusal> {
-        if self.open.iter().any(|open| open.name == name) {
+        if self.open.iter().any(|transaction| transaction.name == name) {
             return Err(Refusal::TransactionOpen(quoted(name)));
         }
         if self.open.len() == self.count_max {
             return Err(Refusal::TransactionCount(self.count_max));
         }
-        let checked = std::iter::repeat_with(Checked::default).take(self.queues).collect();
-        let name = name.to_vec();
-        let name_bytes = name.len();
-        self.open.push(Transaction { name, begun: now, bytes: 0, checked, answers: Vec::new() });
-        self.grow(self.open.len() - 1, name_bytes)
+
+        let lines_by_queue = std::iter::repeat_with(Checked::default).take(self.queues).collect();
+        self.open.push(Transaction {
+            name: name.to_vec(),
+            begun: now,
+            bytes: 0,
+            checked: lines_by_queue,
+            answers: Vec::new(),
+        });
+        self.grow(self.open.len() - 1, name.len())
     }
 
-    /// Adds a SEND with a body of `body_bytes`. `check` appends its lines and returns how many it rejected.
+    /// Adds a SEND with a body of `body_bytes`. `validate` appends its lines and returns how many it rejected.
     pub(super) fn add(
         &mut self,
         name: &[u8],
         queue: usize,
         body_bytes: usize,
-        check: impl FnOnce(&mut Checked) -> u64,
+        validate: impl FnOnce(&mut Checked) -> u64,
     ) -> Result<u64, Refusal> {
         let index = self.index(name)?;
-        let transaction = &mut self.open[index];
-        let checked = &mut transaction.checked[queue];
-        let bytes = checked.lines.len();
-        let refused = check(checked);
+        let queue_lines = &mut self.open[index].checked[queue];
+        let bytes_before = queue_lines.lines.len();
+        let rejected_lines = validate(queue_lines);
+
         // Charge the larger size: lines grow when a timestamp is added, and rejected lines are kept verbatim.
-        let bytes = (checked.lines.len() - bytes).max(body_bytes);
-        self.grow(index, bytes)?;
-        Ok(refused)
+        let added_bytes = queue_lines.lines.len() - bytes_before;
+        self.grow(index, added_bytes.max(body_bytes))?;
+        Ok(rejected_lines)
     }
 
     /// Adds an ACK or a NACK.
-    pub(super) fn answer(&mut self, name: &[u8], answer: BufferedAck) -> Result<(), Refusal> {
+    pub(super) fn answer(&mut self, name: &[u8], ack: BufferedAck) -> Result<(), Refusal> {
         let index = self.index(name)?;
-        let bytes = size_of::<BufferedAck>() + size_of_val(answer.named.as_slice());
-        self.open[index].answers.push(answer);
+        let bytes = size_of::<BufferedAck>() + size_of_val(ack.named.as_slice());
+        self.open[index].answers.push(ack);
         self.grow(index, bytes)
     }
 
+    /// Charges `bytes` to the transaction at `index`. Fails if that exceeds the session's limit or the shared budget.
     fn grow(&mut self, index: usize, bytes: usize) -> Result<(), Refusal> {
         self.open[index].bytes += bytes;
-        let bytes = self.share.amount() + bytes;
-        if bytes > self.bytes_max {
+
+        let total_bytes = self.share.amount() + bytes;
+        if total_bytes > self.bytes_max {
             return Err(Refusal::TransactionBytes(self.bytes_max));
         }
-        if !self.share.resize(bytes) {
+        if !self.share.resize(total_bytes) {
             return Err(Refusal::Memory);
         }
         Ok(())
     }
 
-    /// Remaps the open transactions after the queues have changed. `numbers` contains the old index of each new queue.
-    /// Fails if a transaction contains lines for a removed queue.
-    pub(super) fn renumber(&mut self, numbers: &[Option<usize>]) -> Result<(), Refusal> {
-        self.queues = numbers.len();
-        for Transaction { name, checked, .. } in &mut self.open {
-            let mut take = |old: &Option<usize>| old.map(|old| std::mem::take(&mut checked[old]));
-            let kept = numbers.iter().map(|old| take(old).unwrap_or_default()).collect();
-            let gone = std::mem::replace(checked, kept);
-            if !gone.iter().all(Checked::is_empty) {
-                return Err(Refusal::TransactionQueue(quoted(name)));
+    /// Remaps the open transactions after the queues have changed. `old_indexes` contains the old index of each new
+    /// queue. Fails if a transaction contains lines for a removed queue.
+    pub(super) fn renumber(&mut self, old_indexes: &[Option<usize>]) -> Result<(), Refusal> {
+        self.queues = old_indexes.len();
+
+        for transaction in &mut self.open {
+            let mut old_queues =
+                std::mem::replace(&mut transaction.checked, Vec::with_capacity(old_indexes.len()));
+            for &old_index in old_indexes {
+                let lines = match old_index {
+                    Some(index) => std::mem::take(&mut old_queues[index]),
+                    None => Checked::default(),
+                };
+                transaction.checked.push(lines);
+            }
+
+            // Lines that were not moved belong to a removed queue.
+            if !old_queues.iter().all(Checked::is_empty) {
+                return Err(Refusal::TransactionQueue(quoted(&transaction.name)));
             }
         }
         Ok(())
@@ -151,12 +168,12 @@ impl Transactions {
     /// Ends a transaction and returns its content.
     pub(super) fn end(&mut self, name: &[u8]) -> Result<TransactionContent, Refusal> {
         let index = self.index(name)?;
-        let Transaction { bytes, checked, answers, .. } = self.open.swap_remove(index);
-        Ok(TransactionContent { checked, answers, share: self.share.split(bytes) })
+        let Transaction { bytes, checked: lines_by_queue, answers: acks, .. } = self.open.swap_remove(index);
+        Ok(TransactionContent { checked: lines_by_queue, answers: acks, share: self.share.split(bytes) })
     }
 
     fn index(&self, name: &[u8]) -> Result<usize, Refusal> {
-        let index = self.open.iter().position(|open| open.name == name);
+        let index = self.open.iter().position(|transaction| transaction.name == name);
         index.ok_or_else(|| Refusal::TransactionUnknown(quoted(name)))
     }
 }

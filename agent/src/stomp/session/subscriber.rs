@@ -30,6 +30,7 @@ impl Session {
         if !self.subscriber_place.resize(1) {
             return Err(Refusal::Subscribers);
         }
+
         let subscription =
             self.subscriptions.subscribe(frame, self.version, queue, destination.as_bytes(), self.is_node)?;
         self.reply(frame, None, 0);
@@ -37,85 +38,109 @@ impl Session {
     }
 
     pub(super) fn unsubscribe(&mut self, frame: &Frame<'_>) -> Result<Action, Refusal> {
-        let (number, given_back) = self.subscriptions.unsubscribe(frame)?;
-        drop(given_back);
+        let (number, unacked_deliveries) = self.subscriptions.unsubscribe(frame)?;
+        // Dropping a delivery releases its lease.
+        drop(unacked_deliveries);
         if !self.subscriptions.any_open() {
             self.subscriber_place.resize(0);
         }
+
         self.reply(frame, None, 0);
         Ok(Action::Unsubscribe(number))
     }
 
     /// Processes ACK and NACK.
     pub(super) fn answer(&mut self, frame: &Frame<'_>) -> Result<Action, Refusal> {
-        let named = self.subscriptions.named(frame, self.version)?;
+        let messages = self.subscriptions.named(frame, self.version)?;
         let is_ack = frame.command == Command::Ack;
+
         if let Some(name) = frame.header("transaction") {
-            self.transactions.answer(&name, BufferedAck { named, is_ack })?;
+            self.transactions.answer(&name, BufferedAck { named: messages, is_ack })?;
             self.reply(frame, Some(BUFFERED), 0);
             return Ok(Action::GoOn);
         }
-        let deliveries = self.subscriptions.take(&named);
+
+        let deliveries = self.subscriptions.take(&messages);
         if is_ack {
             return Ok(Action::Acked { deliveries, receipts: self.receipts(frame, 0) });
         }
+
         self.reply(frame, None, 0);
         // A NACK with a reason from a node is a permanent rejection.
-        if let Some(said) = frame.header("packetboat-reason").filter(|_| self.is_node) {
-            return Ok(Action::SetAside { deliveries, reason: reason(&said) });
+        if self.is_node
+            && let Some(header) = frame.header("packetboat-reason")
+        {
+            return Ok(Action::SetAside { deliveries, reason: reason(&header) });
         }
-        deliveries.into_iter().for_each(Delivery::refused);
+        for delivery in deliveries {
+            delivery.refused();
+        }
         Ok(Action::GoOn)
     }
 
     /// Returns the watermark feed for `subscription`, if the subscriber is a node that supports watermarks.
     pub(in crate::stomp) fn watermarks_for(&self, subscription: &Subscription) -> Option<WatermarkFeed> {
-        let Subscription { queue, takes_frames, lane, .. } = *subscription;
-        let backlog = BacklogName::Subscribers(&self.settings.destinations[queue]).to_string();
-        let takes_watermarks = takes_frames && self.knows.watermarks && lane != Some(Lane::Backlog);
-        takes_watermarks.then(|| self.settings.delivery.watermarks.watermarks_of(&backlog))
+        let wants_watermarks =
+            subscription.takes_frames && self.knows.watermarks && subscription.lane != Some(Lane::Backlog);
+        if !wants_watermarks {
+            return None;
+        }
+
+        let destination = &self.settings.destinations[subscription.queue];
+        let backlog = BacklogName::Subscribers(destination).to_string();
+        Some(self.settings.delivery.watermarks.watermarks_of(&backlog))
     }
 
     /// Builds one MESSAGE per watermark. The session ignores ACKs for these messages.
-    pub(in crate::stomp) fn deliver_watermarks(&mut self, subscription: u32, watermarks: &[Bytes]) {
-        let Some(open) = self.subscriptions.get(subscription).cloned() else { return };
+    pub(in crate::stomp) fn deliver_watermarks(&mut self, subscription_number: u32, watermarks: &[Bytes]) {
+        let Some(subscription) = self.subscriptions.get(subscription_number).cloned() else { return };
         for watermark in watermarks {
             let encoded = Encoded {
                 headers: vec![(wire::WATERMARK, wire::watermark_header(watermark))],
                 ..Encoded::default()
             };
-            let number = self.subscriptions.next_message();
-            self.replies.extend(message::frame(self.version, &open, number, false, &encoded));
+            let message_number = self.subscriptions.next_message();
+            let frame = message::frame(self.version, &subscription, message_number, false, &encoded);
+            self.replies.extend(frame);
         }
     }
 
     /// Builds a MESSAGE from a batch (STOMP 1.2, "MESSAGE").
     pub(in crate::stomp) fn deliver(
         &mut self,
-        subscription: u32,
+        subscription_number: u32,
         mut delivery: Delivery,
         batch: Batch,
     ) -> Outgoing {
-        let Some(open) = self.subscriptions.get(subscription).cloned() else { return Outgoing::Nobody };
-        let mut encoded = match message::encode(batch, &open, self.knows, &self.settings) {
+        let Some(subscription) = self.subscriptions.get(subscription_number).cloned() else {
+            return Outgoing::Nobody;
+        };
+        let mut encoded = match message::encode(batch, &subscription, self.knows, &self.settings) {
             Ok(encoded) => encoded,
             Err(error) => return Outgoing::Damaged(delivery, error.to_string()),
         };
-        let redelivered = delivery.is_redelivered();
-        if open.takes_frames {
+
+        let is_redelivered = delivery.is_redelivered();
+        if subscription.takes_frames {
             encoded.headers.extend(self.news.take().headers());
         } else {
             // If an ordinary subscriber does not acknowledge this batch, the batch enters retry backoff. This does not
             // apply to nodes, where a broken connection is not caused by the batch.
             delivery.delivered();
         }
-        let (number, done) = match open.ack {
+
+        let (message_number, auto_ack) = match subscription.ack {
             AckMode::Auto => (self.subscriptions.next_message(), Some(delivery)),
             AckMode::Client | AckMode::ClientIndividual => {
-                (self.subscriptions.send(subscription, delivery), None)
+                (self.subscriptions.send(subscription_number, delivery), None)
             }
         };
-        let frame = message::frame(self.version, &open, number, redelivered, &encoded);
-        Outgoing::Message { frame, is_for_code: encoded.is_for_code, done, left_out: encoded.left_out }
+        let frame = message::frame(self.version, &subscription, message_number, is_redelivered, &encoded);
+        Outgoing::Message {
+            frame,
+            is_for_code: encoded.is_for_code,
+            done: auto_ack,
+            left_out: encoded.left_out,
+        }
     }
 }

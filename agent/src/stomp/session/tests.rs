@@ -29,10 +29,10 @@ impl TestClient {
     }
 
     fn with(settings: Settings) -> Self {
-        let share = Budget::new(settings.limits.shared_bytes).share(None);
+        let memory_share = Budget::new(settings.limits.shared_bytes).share(None);
         let decoder = Decoder::new(&settings.limits);
-        let place = Budget::new(settings.limits.subscribers).share(None);
-        let session = Session::new(Arc::new(settings), 7, share, place);
+        let subscriber_slot = Budget::new(settings.limits.subscribers).share(None);
+        let session = Session::new(Arc::new(settings), 7, memory_share, subscriber_slot);
         let context = FrameContext { now: Instant::now(), now_seconds: NOW_SECONDS, full: &[false] };
         Self { session, decoder, context, beats: None, committed: None, closed: false }
     }
@@ -53,17 +53,17 @@ impl TestClient {
             match self.session.frame(&frame, self.context) {
                 Action::GoOn => {}
                 Action::Admit(_) => match self.session.admitted(Permissions::of_everybody()) {
-                    Action::Open(beats) => {
+                    Action::Open(heartbeats) => {
                         self.decoder.open(None);
-                        self.beats = Some(beats);
+                        self.beats = Some(heartbeats);
                     }
                     action => panic!("{action:?}"),
                 },
-                Action::Open(beats) => self.beats = Some(beats),
-                Action::Commit(CommittedTransaction { lines: mut gathered, .. }, _) => {
-                    let lines = gathered.checked.remove(0).lines;
+                Action::Open(heartbeats) => self.beats = Some(heartbeats),
+                Action::Commit(CommittedTransaction { lines: mut lines_and_receipts, .. }, _) => {
+                    let lines = lines_and_receipts.checked.remove(0).lines;
                     self.committed = Some(String::from_utf8(lines).unwrap());
-                    self.session.gathered.receipts.append(gathered.receipts);
+                    self.session.gathered.receipts.append(lines_and_receipts.receipts);
                 }
                 action @ (Action::Pass { .. }
                 | Action::Watermark(..)
@@ -71,8 +71,8 @@ impl TestClient {
                 | Action::Unsubscribe(_)
                 | Action::Acked { .. }
                 | Action::SetAside { .. }) => panic!("{action:?}"),
-                Action::Close { last, .. } => {
-                    self.session.replies.extend(last);
+                Action::Close { last: final_frames, .. } => {
+                    self.session.replies.extend(final_frames);
                     self.closed = true;
                     break;
                 }
@@ -83,7 +83,8 @@ impl TestClient {
 
     /// Returns the queue that `input`, a complete or partial frame, would wait for if every queue were full.
     fn waits_for(&self, input: &str) -> Option<usize> {
-        let (version, mut decoder) = (self.session.version(), Decoder::new(&settings().limits));
+        let version = self.session.version();
+        let mut decoder = Decoder::new(&settings().limits);
         if let Ok(Decoded::Frame(frame, _)) = decoder.decode(version, input.as_bytes()) {
             return self.session.waits_for(&frame, &[true]);
         }
@@ -128,6 +129,7 @@ fn connect_response_contains_version_session_server_and_heartbeat() {
     let expected = format!(
         "CONNECTED\nversion:1.2\nsession:packetboat-7\nserver:{server}\n{NODE}heart-beat:1000,10000\n\n^@\n"
     );
+
     for command in ["CONNECT", "STOMP"] {
         let input = format!("{command}\naccept-version:1.0,1.1,1.2\nhost:any\nlogin:any\npasscode:any\n\n\0");
         assert_eq!(TestClient::new().hears(&input), expected);
@@ -150,8 +152,8 @@ fn a_client_that_names_no_version_gets_1_0() {
 #[test]
 fn the_highest_common_version_is_used() {
     for (accept, version) in [("1.0", "1.0"), ("1.1,1.0", "1.1"), ("1.2, 1.1", "1.2"), ("1.1,2.0", "1.1")] {
-        let answer = TestClient::new().hears(&format!("CONNECT\naccept-version:{accept}\n\n\0"));
-        assert!(answer.contains(&format!("version:{version}\n")), "{accept}: {answer}");
+        let response = TestClient::new().hears(&format!("CONNECT\naccept-version:{accept}\n\n\0"));
+        assert!(response.contains(&format!("version:{version}\n")), "{accept}: {response}");
     }
 }
 
@@ -168,19 +170,20 @@ fn the_error_without_a_common_version_lists_ours() {
 /// STOMP 1.2, "Heart-beating": the longer of the offered and the requested interval applies; 0 disables heartbeats.
 #[test]
 fn heartbeats_come_at_the_slower_of_both_intervals() {
-    let second = |seconds| Some(Duration::from_secs(seconds));
-    for (header, ours, clients) in [
+    let interval = |seconds| Some(Duration::from_secs(seconds));
+    for (header, server_interval, client_interval) in [
         ("0,0", None, None),
-        ("500,500", second(1), second(10)),
-        ("20000,30000", second(30), second(20)),
-        ("0,5000", second(5), None),
-        ("5000,0", None, second(10)),
-        (" 5000 , 0 ", None, second(10)),
+        ("500,500", interval(1), interval(10)),
+        ("20000,30000", interval(30), interval(20)),
+        ("0,5000", interval(5), None),
+        ("5000,0", None, interval(10)),
+        (" 5000 , 0 ", None, interval(10)),
     ] {
         let mut client = TestClient::new();
         client.hears(&format!("CONNECT\naccept-version:1.1\nheart-beat:{header}\n\n\0"));
-        assert_eq!(client.beats, Some(Beats { ours, clients }), "{header}");
+        assert_eq!(client.beats, Some(Beats { ours: server_interval, clients: client_interval }), "{header}");
     }
+
     let mut client = TestClient::new();
     client.hears("CONNECT\naccept-version:1.2\n\n\0");
     assert_eq!(client.beats, Some(Beats { ours: None, clients: None }), "without the header");
@@ -219,6 +222,7 @@ fn a_send_is_receipted_after_its_commit() {
         client.hears("SEND\ndestination:/queue/graphite\nreceipt:a\\cb\n\nc 2 1600000000\nd 3 1600000000\0"),
         ""
     );
+
     assert_eq!(client.gathered(), "a.b 1 1600000000\nc 2 1600000000\nd 3 1600000000\n");
     assert_eq!(client.session.gathered.receipts.first.as_deref(), Some(&b"1"[..]));
     assert_eq!(client.commits(), "RECEIPT\nreceipt-id:1\n\n^@\nRECEIPT\nreceipt-id:a\\cb\n\n^@\n");
@@ -278,13 +282,14 @@ fn a_receipt_counts_the_rejected_lines_of_its_own_frame() {
     let send = |receipt, body| format!("SEND\ndestination:/queue/graphite\nreceipt:{receipt}\n\n{body}\0");
     let sends =
         send(1, "a b c d\na inf 1700000002") + &send(2, " \n\n") + &send(3, "") + &send(4, "a 1 1700000002");
+
     assert_eq!(client.hears(&sends), "");
     assert_eq!(client.gathered(), "a 1 1700000002\n");
     assert_eq!(client.session.gathered.checked[0].refused.len(), 2);
-    let others: String = (2..=4).map(|id| format!("RECEIPT\nreceipt-id:{id}\n\n^@\n")).collect();
+    let other_receipts: String = (2..=4).map(|id| format!("RECEIPT\nreceipt-id:{id}\n\n^@\n")).collect();
     assert_eq!(
         client.commits(),
-        "RECEIPT\nreceipt-id:1\npacketboat-refused-lines:2\n\n^@\n".to_owned() + &others
+        "RECEIPT\nreceipt-id:1\npacketboat-refused-lines:2\n\n^@\n".to_owned() + &other_receipts
     );
 }
 
@@ -299,14 +304,14 @@ fn an_encoded_body_is_rejected() {
 
 #[test]
 fn without_serve_subscriber_frames_are_rejected_with_the_reason() {
-    for (command, says) in [
+    for (command, expected_error) in [
         ("SUBSCRIBE", "does not accept subscribers"),
         ("UNSUBSCRIBE", "there is no open subscription \"1\""),
         ("ACK", "ACK refers to \"1\", which was not sent in this session"),
         ("NACK", "NACK refers to \"1\", which was not sent in this session"),
     ] {
         let input = format!("{command}\nid:1\ndestination:/queue/graphite\nreceipt:5\n\n\0");
-        let error = TestClient::connected("1.2").refuses(&input, says);
+        let error = TestClient::connected("1.2").refuses(&input, expected_error);
         assert!(error.contains("\nreceipt-id:5\n"), "{error}");
     }
 }
@@ -317,11 +322,13 @@ fn without_serve_subscriber_frames_are_rejected_with_the_reason() {
 fn a_transaction_is_buffered_until_its_commit() {
     let mut client = TestClient::connected("1.2");
     assert_eq!(client.hears("BEGIN\ntransaction:t\nreceipt:1\n\n\0"), "RECEIPT\nreceipt-id:1\n\n^@\n");
+
     let send = "SEND\ndestination:/queue/graphite\ntransaction:t\nreceipt:2\n\na 1 1700000002\nbad\n\0";
     let buffered = "RECEIPT\nreceipt-id:2\npacketboat-receipt:buffered\n";
     assert_eq!(client.hears(send), format!("{buffered}packetboat-refused-lines:1\n\n^@\n"));
     assert_eq!(client.hears(&send.replace("a 1 1700000002\nbad", " ")), format!("{buffered}\n^@\n"));
     assert_eq!(client.gathered(), "");
+
     assert_eq!(client.hears("COMMIT\ntransaction:t\nreceipt:3\n\n\0"), "");
     assert_eq!(client.committed.as_deref(), Some("a 1 1700000002\n"));
     assert_eq!(client.commits(), "RECEIPT\nreceipt-id:3\npacketboat-refused-lines:1\n\n^@\n");
@@ -334,6 +341,7 @@ fn an_aborted_transaction_is_dropped() {
     client.hears(
         "BEGIN\ntransaction:t\n\n\0SEND\ndestination:/queue/graphite\ntransaction:t\n\na 1 1700000002\n\0",
     );
+
     assert_eq!(client.hears("ABORT\ntransaction:t\nreceipt:3\n\n\0"), "RECEIPT\nreceipt-id:3\n\n^@\n");
     assert_eq!(client.gathered(), "");
     client.refuses("COMMIT\ntransaction:t\n\n\0", "there is no open transaction \"t\"");
@@ -346,11 +354,13 @@ fn transactions_do_not_mix() {
     let send = |header: &str, name: &str| {
         format!("SEND\ndestination:/queue/graphite\n{header}\n{name} 1 1700000002\n\0")
     };
+
     client.hears("BEGIN\ntransaction:t\n\n\0BEGIN\ntransaction:u\n\n\0");
     client.hears(&(send("transaction:t\n", "t1") + &send("transaction:u\n", "u1") + &send("", "out")));
     client.hears(&(send("transaction:t\n", "t2") + "COMMIT\ntransaction:t\n\n\0"));
     assert_eq!(client.committed.as_deref(), Some("t1 1 1700000002\nt2 1 1700000002\n"));
     assert_eq!(client.gathered(), "out 1 1700000002\n");
+
     client.hears("COMMIT\ntransaction:u\n\n\0");
     assert_eq!(client.committed.as_deref(), Some("u1 1 1700000002\n"));
 }
@@ -362,6 +372,7 @@ fn transactions_need_a_name_that_is_free_or_open() {
         TestClient::connected("1.2")
             .refuses(&format!("{command}\n\n\0"), "is missing the transaction header");
     }
+
     TestClient::connected("1.2").refuses(&format!("{begin}{begin}"), "the transaction \"t\" is already open");
     let send = "SEND\ndestination:/queue/graphite\ntransaction:u\n\na 1 1700000002\n\0";
     TestClient::connected("1.2").refuses(&format!("{begin}{send}"), "there is no open transaction \"u\"");
@@ -382,9 +393,11 @@ fn transactions_are_bounded() {
         client
     };
     let send = |name| format!("SEND\ndestination:/queue/graphite\ntransaction:{name}\n\na 1 2345678\n\0");
+
     client(limits).refuses("BEGIN\ntransaction:v\n\n\0", "more than 2 transactions are open");
     client(limits).refuses(&(send("t") + &send("u")), "hold more than 20 bytes");
     client(SessionLimits { shared_bytes: 11, ..limits }).refuses(&send("t"), "the memory for large frames");
+
     let mut one_by_one = client(limits);
     for _ in 0..3 {
         one_by_one.hears(&(send("t") + "COMMIT\ntransaction:t\n\n\0BEGIN\ntransaction:t\n\n\0"));
@@ -410,22 +423,26 @@ fn the_name_of_a_transaction_counts_as_part_of_its_bytes() {
     let limits = SessionLimits { transaction_bytes: 1000, ..SessionLimits::default() };
     let mut client = TestClient::with(Settings { limits, ..settings() });
     client.hears("CONNECT\naccept-version:1.2\n\n\0");
-    let long = "x".repeat(600);
+    let long_name = "x".repeat(600);
+
     for _ in 0..3 {
-        client.hears(&format!("BEGIN\ntransaction:{long}\n\n\0ABORT\ntransaction:{long}\n\n\0"));
+        client.hears(&format!("BEGIN\ntransaction:{long_name}\n\n\0ABORT\ntransaction:{long_name}\n\n\0"));
     }
-    client.hears(&format!("BEGIN\ntransaction:{long}\n\n\0"));
-    client.refuses(&format!("BEGIN\ntransaction:{long}y\n\n\0"), "hold more than 1000 bytes");
+
+    client.hears(&format!("BEGIN\ntransaction:{long_name}\n\n\0"));
+    client.refuses(&format!("BEGIN\ntransaction:{long_name}y\n\n\0"), "hold more than 1000 bytes");
 }
 
 #[test]
 fn a_transaction_has_a_time_limit() {
     let mut client = TestClient::connected("1.2");
     assert_eq!(client.session.next_due(), None);
+
     client.hears("BEGIN\ntransaction:t\n\n\0");
-    let (due, refusal) = client.session.next_due().unwrap();
-    assert_eq!(due, client.context.now + settings().limits.transaction_time);
-    assert_eq!(refusal.to_string(), "the transaction \"t\" has been open for more than 60 s: COMMIT earlier");
+    let (deadline, error) = client.session.next_due().unwrap();
+    assert_eq!(deadline, client.context.now + settings().limits.transaction_time);
+    assert_eq!(error.to_string(), "the transaction \"t\" has been open for more than 60 s: COMMIT earlier");
+
     client.hears("COMMIT\ntransaction:t\n\n\0");
     assert_eq!(client.session.next_due(), None);
 }
@@ -433,10 +450,10 @@ fn a_transaction_has_a_time_limit() {
 /// While the spool is full, a SEND normally waits. It is rejected if the producer has an open transaction.
 #[test]
 fn a_full_spool_rejects_sessions_with_a_transaction() {
-    let in_it = "SEND\ndestination:/queue/graphite\ntransaction:t\n\na 1 1700000002\n\0";
-    for frame in [SEND, in_it, "COMMIT\ntransaction:t\n\n\0"] {
+    let send_in_transaction = "SEND\ndestination:/queue/graphite\ntransaction:t\n\na 1 1700000002\n\0";
+    for frame in [SEND, send_in_transaction, "COMMIT\ntransaction:t\n\n\0"] {
         let mut client = TestClient::connected("1.2");
-        client.hears(&format!("BEGIN\ntransaction:t\n\n\0{in_it}"));
+        client.hears(&format!("BEGIN\ntransaction:t\n\n\0{send_in_transaction}"));
         client.context.full = &[true];
         client.refuses(frame, "the spool is full");
     }
@@ -445,13 +462,14 @@ fn a_full_spool_rejects_sessions_with_a_transaction() {
 #[test]
 fn only_a_producer_waits_for_free_space_and_only_at_a_send() {
     let mut client = TestClient::connected("1.2");
-    let elsewhere = SEND.replace("graphite", "no");
+    let unknown_destination = SEND.replace("graphite", "no");
     assert_eq!(client.waits_for(SEND), Some(0));
     assert_eq!(client.waits_for(&SEND[..40]), Some(0), "before its body is read");
     assert_eq!(client.waits_for("SEND\ndestin"), None, "the queue is unknown before the header is complete");
-    for other in [&elsewhere, "BEGIN\ntransaction:t\n\n\0", "DISCONNECT\n\n\0"] {
+    for other in [&unknown_destination, "BEGIN\ntransaction:t\n\n\0", "DISCONNECT\n\n\0"] {
         assert_eq!(client.waits_for(other), None);
     }
+
     client.hears("BEGIN\ntransaction:t\n\n\0");
     assert_eq!(client.waits_for(SEND), None);
     assert_eq!(TestClient::new().waits_for(SEND), None);
@@ -464,6 +482,7 @@ fn disconnect_is_receipted_last() {
     client.hears("BEGIN\ntransaction:t\n\n\0");
     assert_eq!(client.hears("DISCONNECT\nreceipt:77\n\n\0"), "RECEIPT\nreceipt-id:77\n\n^@\n");
     assert!(client.closed);
+
     let mut silent = TestClient::connected("1.2");
     assert_eq!(silent.hears("DISCONNECT\n\n\0"), "");
     assert!(silent.closed);
@@ -484,7 +503,7 @@ fn an_open_transaction_outlives_a_reload_unless_its_queue_is_gone() {
     let queues = |names: &[&str]| {
         Settings::new("acme", "us-east", names.iter().map(|&name| name.to_owned()).collect())
     };
-    for (left, expected) in
+    for (remaining_queue, expected) in
         [("/queue/b", Ok(())), ("/queue/a", Err(Refusal::TransactionQueue("t".to_owned())))]
     {
         let mut client = TestClient::with(queues(&["/queue/a", "/queue/b"]));
@@ -493,8 +512,11 @@ fn an_open_transaction_outlives_a_reload_unless_its_queue_is_gone() {
             "CONNECT\naccept-version:1.2\nhost:h\n\n\0BEGIN\ntransaction:t\n\n\0\
              SEND\ndestination:/queue/b\ntransaction:t\n\na 1 1700000001\0",
         );
-        let reloaded = client.session.reloaded(Arc::new(queues(&[left])), Some(Permissions::of_everybody()));
-        assert_eq!(reloaded, expected);
+
+        let result =
+            client.session.reloaded(Arc::new(queues(&[remaining_queue])), Some(Permissions::of_everybody()));
+        assert_eq!(result, expected);
+
         client.hears("COMMIT\ntransaction:t\n\n\0");
         assert_eq!(client.committed.as_deref(), Some(if expected.is_ok() { "a 1 1700000001\n" } else { "" }));
     }

@@ -33,8 +33,9 @@ impl TestClient {
 
     /// The deliveries that the frame acknowledges.
     fn says(&mut self, frame: &str) -> Result<Vec<&'static str>, Refusal> {
-        let named = with_frame(self.version, frame, |frame| self.subscriptions.named(frame, self.version))?;
-        Ok(self.subscriptions.take(&named))
+        let messages =
+            with_frame(self.version, frame, |frame| self.subscriptions.named(frame, self.version))?;
+        Ok(self.subscriptions.take(&messages))
     }
 
     fn unsubscribe(&mut self, headers: &str) -> Result<(u32, Vec<&'static str>), Refusal> {
@@ -52,6 +53,7 @@ fn an_individual_ack_covers_only_its_message() {
     for (message, delivery) in ["a", "b", "c"].into_iter().enumerate() {
         assert_eq!(client.subscriptions.send(number, delivery), message as u64);
     }
+
     assert_eq!(client.says("ACK\nid:0-1\n"), Ok(vec!["b"]));
     assert_eq!(client.says("ACK\nid:0-1\n"), Ok(vec![]), "a repeated ACK is ignored");
     assert_eq!(client.says("NACK\nid:0-2\n"), Ok(vec!["c"]));
@@ -67,6 +69,7 @@ fn a_cumulative_ack_covers_all_earlier_messages_of_its_subscription() {
     for (subscription, delivery) in [(one, "a"), (other, "x"), (one, "b"), (one, "c")] {
         client.subscriptions.send(subscription, delivery);
     }
+
     assert_eq!(client.says("ACK\nid:0-2\n"), Ok(vec!["a", "b"]));
     assert_eq!(client.says("ACK\nid:1-1\n"), Ok(vec!["x"]));
     assert_eq!(client.says("ACK\nid:0-3\n"), Ok(vec!["c"]));
@@ -78,6 +81,7 @@ fn version_1_1_names_message_and_subscription() {
     let mut client = TestClient::new(Version::V1_1);
     let number = client.subscribe("id:s\nack:client-individual\n").unwrap().number;
     client.subscriptions.send(number, "a");
+
     let missing = |header| Err(Refusal::HeaderMissing { command: "ACK", header });
     assert_eq!(client.says("ACK\nsubscription:s\n"), missing("message-id"));
     assert_eq!(client.says("ACK\nmessage-id:0-0\n"), missing("subscription"));
@@ -93,6 +97,7 @@ fn version_1_0_needs_no_id() {
     let number = client.subscribe("ack:client\n").unwrap().number;
     client.subscriptions.send(number, "a");
     client.subscriptions.send(number, "b");
+
     assert_eq!(client.says("NACK\nmessage-id:0-0\n"), Err(Refusal::NackVersion));
     assert_eq!(client.says("ACK\nmessage-id:0-0\nsubscription:undefined\n"), Ok(vec!["a"]));
     assert_eq!(client.unsubscribe("destination:/queue/graphite\n"), Ok((0, vec!["b"])));
@@ -103,6 +108,7 @@ fn a_message_that_was_never_sent_cannot_be_acknowledged() {
     let mut client = TestClient::new(Version::V1_2);
     let number = client.subscribe("id:s\nack:client-individual\n").unwrap().number;
     client.subscriptions.send(number, "a");
+
     for id in ["0-1", "1-0", "x", "", "0-", "-0", "99999999999-0", "0-0-0"] {
         let unknown = Refusal::MessageUnknown { command: "ACK", id: id.to_owned() };
         assert_eq!(client.says(&format!("ACK\nid:{id}\n")), Err(unknown));
@@ -132,18 +138,22 @@ fn a_subscription_gets_the_options_that_it_requests() {
         (plain.ack, plain.prefetch, plain.takes_frames),
         (AckMode::Auto, Prefetch::Count(PREFETCH), false)
     );
-    let asked = client.subscribe("id:2\nack:client\nactivemq.prefetchSize:7\npacketboat-wire:1\n").unwrap();
+
+    let subscription =
+        client.subscribe("id:2\nack:client\nactivemq.prefetchSize:7\npacketboat-wire:1\n").unwrap();
     assert_eq!(
-        (asked.ack, asked.prefetch, asked.takes_frames),
+        (subscription.ack, subscription.prefetch, subscription.takes_frames),
         (AckMode::Client, Prefetch::Count(7), false),
         "only a node gets wire frames"
     );
+
     let both = client.subscribe("id:3\nprefetch-count:3\nactivemq.prefetchSize:7\n").unwrap();
     assert_eq!(both.prefetch, Prefetch::Count(3));
     for no_limit in ["100000", "0", "-1"] {
-        let asked = client.subscribe(&format!("id:{no_limit}\nprefetch-count:{no_limit}\n")).unwrap();
-        assert_eq!(asked.prefetch, Prefetch::Count(PREFETCH_MAX));
+        let subscription = client.subscribe(&format!("id:{no_limit}\nprefetch-count:{no_limit}\n")).unwrap();
+        assert_eq!(subscription.prefetch, Prefetch::Count(PREFETCH_MAX));
     }
+
     client.is_node = true;
     assert!(client.subscribe("id:5\npacketboat-wire:1\n").unwrap().takes_frames);
     assert!(!client.subscribe("id:6\npacketboat-wire:2\n").unwrap().takes_frames);
@@ -151,29 +161,38 @@ fn a_subscription_gets_the_options_that_it_requests() {
 
 #[test]
 fn errors_for_invalid_input_name_the_remedy() {
-    let refused = |headers: &str, expected: &str| {
+    let assert_rejected = |headers: &str, expected: &str| {
         let mut client = TestClient::new(Version::V1_2);
         client.subscribe("id:open\n").unwrap();
         assert_eq!(client.subscribe(headers).unwrap_err().to_string(), expected);
     };
-    refused("", "SUBSCRIBE is missing the id header: add it");
-    refused("id:open\n", "the subscription \"open\" is already open: UNSUBSCRIBE it, or use another id");
-    refused("id:1\nack:often\n", "ack \"often\" is not supported: use auto, client or client-individual");
-    refused(
+
+    assert_rejected("", "SUBSCRIBE is missing the id header: add it");
+    assert_rejected(
+        "id:open\n",
+        "the subscription \"open\" is already open: UNSUBSCRIBE it, or use another id",
+    );
+    assert_rejected(
+        "id:1\nack:often\n",
+        "ack \"often\" is not supported: use auto, client or client-individual",
+    );
+    assert_rejected(
         "id:1\nselector:a = 1\n",
         "selectors are not supported: subscribe without one, and filter by name in the client",
     );
     for number in ["1.5", "many", ""] {
-        refused(
+        assert_rejected(
             &format!("id:1\nprefetch-count:{number}\n"),
             &format!("prefetch-count {number:?} is invalid: send a batch count, such as prefetch-count:16"),
         );
     }
+
     let mut client = TestClient::new(Version::V1_2);
     assert_eq!(
         client.unsubscribe("id:x\n").unwrap_err().to_string(),
         "there is no open subscription \"x\": SUBSCRIBE first"
     );
+
     for id in 0..OPEN_MAX {
         client.subscribe(&format!("id:{id}\n")).unwrap();
     }
@@ -184,12 +203,14 @@ fn errors_for_invalid_input_name_the_remedy() {
 fn only_a_node_may_request_a_prefetch_in_bytes() {
     let prefetch = |is_node, bytes: &str| {
         let mut client = TestClient { is_node, ..TestClient::new(Version::V1_2) };
-        let asked = client.subscribe(&format!("id:1\nprefetch-count:3\npacketboat-prefetch-bytes:{bytes}\n"));
-        asked.map(|subscription| subscription.prefetch).ok()
+        let result =
+            client.subscribe(&format!("id:1\nprefetch-count:3\npacketboat-prefetch-bytes:{bytes}\n"));
+        result.map(|subscription| subscription.prefetch).ok()
     };
+
     assert_eq!(prefetch(false, "4096"), Some(Prefetch::Count(3)));
-    for (asked, given) in [("4096", 4096), ("0", 1), ("99999999999", PREFETCH_BYTES_MAX)] {
-        assert_eq!(prefetch(true, asked), Some(Prefetch::Bytes(given)));
+    for (header, expected_bytes) in [("4096", 4096), ("0", 1), ("99999999999", PREFETCH_BYTES_MAX)] {
+        assert_eq!(prefetch(true, header), Some(Prefetch::Bytes(expected_bytes)));
     }
     assert_eq!(prefetch(true, "4MiB"), None);
 }

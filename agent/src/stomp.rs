@@ -1,7 +1,7 @@
 //! STOMP 1.0, 1.1 and 1.2 server for producers, subscribers and other nodes.
 //!
 //! `server` accepts the connection, `session_reader` reads from it, and `decode` parses the frames. `session`
-//! interprets each frame, using `negotiate`, `transaction`, `node_batch` and `refusal`, and the lines go to the intake.
+//! interprets each frame, using `negotiate`, `transaction`, `node_batch` and `error`, and the lines go to the intake.
 //! `session_writer` writes each RECEIPT once its lines are on disk. A RECEIPT confirms only its own frame. Frames are
 //! pipelined: reading continues while earlier frames are waiting for their commit.
 //!

@@ -25,9 +25,14 @@ const DISPATCHED_MAX: usize = 4;
 /// Maximum number of new subscriptions queued for the task.
 const NEW_MAX: usize = 8;
 
-/// A subscription number and the content to deliver to it.
-pub(super) type Dispatched = (u32, Content);
+/// An item that is ready to be delivered to a subscription.
+pub(super) struct Dispatched {
+    /// The subscription's number in its session.
+    pub(super) subscription: u32,
+    pub(super) content: Content,
+}
 
+/// What a subscription can receive.
 #[expect(clippy::large_enum_variant, reason = "nearly all are batches")]
 pub(super) enum Content {
     Batch(Delivery, Batch),
@@ -60,9 +65,9 @@ struct Feeds {
 pub(super) struct DispatcherTask(mpsc::Receiver<BoxFuture<'static, ()>>);
 
 impl Dispatcher {
-    /// On the first subscription, `start` receives the task to run alongside the session.
-    pub(super) fn new(start: oneshot::Sender<DispatcherTask>) -> Self {
-        Self { start: Some(start), feeds: None }
+    /// On the first subscription, `task_sender` receives the task to run alongside the session.
+    pub(super) fn new(task_sender: oneshot::Sender<DispatcherTask>) -> Self {
+        Self { start: Some(task_sender), feeds: None }
     }
 
     /// Whether the session has ever subscribed.
@@ -81,18 +86,24 @@ impl Dispatcher {
     ) {
         let Subscription { number, queue, prefetch, lane, takes_frames, .. } = *subscription;
         let Some(subscribers) = queues.get(queue).cloned() else { return };
+
         let feeds = self.feeds.get_or_insert_with(|| {
             let (feeds, task) = Feeds::new(queues.len());
-            // If nobody receives the task, the session is about to end.
-            drop(self.start.take().map(|start| start.send(task)));
+            if let Some(task_sender) = self.start.take() {
+                // If nobody receives the task, the session is about to end.
+                drop(task_sender.send(task));
+            }
             Box::new(feeds)
         });
-        let subscribers = match node.filter(|_| takes_frames && lane.is_none()) {
-            Some(node) => {
+
+        // A node that requests no lane gets all batches in order.
+        let subscribers = match node {
+            Some(node) if takes_frames && lane.is_none() => {
                 feeds.in_order.entry(queue).or_insert_with(|| subscribers.in_order_for(node)).clone()
             }
-            None => subscribers.in_lane(lane),
+            _ => subscribers.in_lane(lane),
         };
+
         feeds.open(number, queue, subscribers, prefetch).await;
         if let Some(watermarks) = watermarks {
             feeds.add_watermarks(number, watermarks).await;
@@ -109,61 +120,93 @@ impl Dispatcher {
     /// Waits for the next item, forever if there is no subscription. Cancel-safe.
     pub(super) async fn next(&mut self) -> Dispatched {
         if let Some(feeds) = &mut self.feeds
-            && let Some(dispatched) = feeds.dispatched.recv().await
+            && let Some(item) = feeds.dispatched.recv().await
         {
-            return dispatched;
+            return item;
         }
         pending().await
     }
 }
 
 impl Feeds {
-    fn new(queues: usize) -> (Self, DispatcherTask) {
-        let (to_task, new) = mpsc::channel(NEW_MAX);
-        let (places, dispatched) = mpsc::channel(queues + DISPATCHED_MAX);
-        let turns = std::iter::repeat_with(|| Semaphore::new(1)).take(queues).collect();
-        let feeds =
-            Self { to_task, places, dispatched, open: HashMap::new(), turns, in_order: HashMap::new() };
-        (feeds, DispatcherTask(new))
+    fn new(queue_count: usize) -> (Self, DispatcherTask) {
+        let (feed_sender, feed_receiver) = mpsc::channel(NEW_MAX);
+        let (item_sender, item_receiver) = mpsc::channel(queue_count + DISPATCHED_MAX);
+        let queue_locks = std::iter::repeat_with(|| Semaphore::new(1)).take(queue_count).collect();
+
+        let feeds = Self {
+            to_task: feed_sender,
+            places: item_sender,
+            dispatched: item_receiver,
+            open: HashMap::new(),
+            turns: queue_locks,
+            in_order: HashMap::new(),
+        };
+        (feeds, DispatcherTask(feed_receiver))
     }
 
+    /// Dispatches batches from `queue` to a subscription until it is closed.
     async fn open(&mut self, subscription: u32, queue: usize, subscribers: Subscribers, prefetch: Prefetch) {
-        let closed = CancellationToken::new();
-        self.open.insert(subscription, closed.clone().drop_guard());
-        let places = self.places.clone();
-        let turns = Arc::clone(&self.turns);
+        let close_token = CancellationToken::new();
+        self.open.insert(subscription, close_token.clone().drop_guard());
+
+        let item_sender = self.places.clone();
+        let queue_locks = Arc::clone(&self.turns);
         let feed = async move {
-            let _joined: SubscriberGuard = subscribers.join();
+            let _membership: SubscriberGuard = subscribers.join();
             let window = PrefetchWindow::new(prefetch);
-            let bring_one = || async {
+            let dispatch_batch = || async {
                 window.room().await;
-                let _turn = turns.get(queue)?.acquire().await.ok()?;
-                let place = places.reserve().await.ok()?;
+                let _queue_lock = queue_locks.get(queue)?.acquire().await.ok()?;
+                // Reserve the slot first, so that a client that is not reading leases no further batches.
+                let slot = item_sender.reserve().await.ok()?;
+
                 let (delivery, batch) = subscribers.lease().await.ok()?;
-                place.send((subscription, Content::Batch(delivery.prefetched(window.take(&batch)), batch)));
+                let delivery = delivery.prefetched(window.take(&batch));
+                slot.send(Dispatched { subscription, content: Content::Batch(delivery, batch) });
                 Some(())
             };
-            while closed.run_until_cancelled(bring_one()).await.flatten().is_some() {}
+
+            // The feed ends when the subscription, the session or the spool is closed.
+            while let Some(Some(())) = close_token.run_until_cancelled(dispatch_batch()).await {}
         };
-        // Sending fails only if the session has ended.
-        drop(self.to_task.send(Box::pin(feed)).await);
+
+        self.start_feed(Box::pin(feed)).await;
     }
 
     /// Dispatches `watermarks` to a subscription until it is closed.
     async fn add_watermarks(&self, subscription: u32, mut watermarks: WatermarkFeed) {
-        let Some(closed) = self.open.get(&subscription).map(|guard| guard.token().clone()) else { return };
-        let places = self.places.clone();
-        let feed = async move {
-            while places.send((subscription, Content::Watermarks(watermarks.next().await))).await.is_ok() {}
+        let Some(close_guard) = self.open.get(&subscription) else { return };
+        let close_token = close_guard.token().clone();
+
+        let item_sender = self.places.clone();
+        let dispatch_watermarks = async move {
+            loop {
+                let content = Content::Watermarks(watermarks.next().await);
+                if item_sender.send(Dispatched { subscription, content }).await.is_err() {
+                    break;
+                }
+            }
         };
-        drop(self.to_task.send(Box::pin(async move { _ = closed.run_until_cancelled(feed).await })).await);
+        let feed = async move {
+            close_token.run_until_cancelled(dispatch_watermarks).await;
+        };
+
+        self.start_feed(Box::pin(feed)).await;
+    }
+
+    /// Hands `feed` to the task, which runs it.
+    async fn start_feed(&self, feed: BoxFuture<'static, ()>) {
+        // Sending fails only if the session has ended.
+        drop(self.to_task.send(feed).await);
     }
 }
 
 impl DispatcherTask {
     /// Runs until the session drops its dispatcher.
     pub(super) async fn run(mut self) {
-        stream::poll_fn(|cx| self.0.poll_recv(cx)).for_each_concurrent(None, |feed| feed).await;
+        let feeds = stream::poll_fn(|cx| self.0.poll_recv(cx));
+        feeds.for_each_concurrent(None, |feed| feed).await;
     }
 }
 
@@ -195,6 +238,7 @@ mod tests {
             let mut config = SpoolConfig::with_one_link(dir.path(), "us-east", "eu");
             config.links.push(LinkConfig { name: "busy".to_owned(), ..LinkConfig::default() });
             config.link_sets.push(LinkSet { queue: 0, links: vec![LinkIndex(1)] });
+
             let metrics = Arc::new(Metrics::new().unwrap());
             let spool = Spool::open(config, forwarder::Wall(0)).unwrap();
             let (spool, worker) = SpoolHandle::new(spool, Arc::clone(&metrics), Clock::system());
@@ -226,23 +270,26 @@ mod tests {
     #[tokio::test]
     async fn subscriptions_of_a_quiet_queue_leave_slots_for_the_others() {
         let rig = Rig::new();
-        let (quiet, busy) = (rig.subscribers(0), rig.subscribers(1));
-        let (mut dispatcher, task) = Feeds::new(2);
-        let bring = async {
+        let quiet = rig.subscribers(0);
+        let busy = rig.subscribers(1);
+        let (mut feeds, task) = Feeds::new(2);
+
+        let receive_first = async {
             for subscription in 0..40 {
-                dispatcher.open(subscription, 0, quiet.clone(), Prefetch::Count(1)).await;
+                feeds.open(subscription, 0, quiet.clone(), Prefetch::Count(1)).await;
             }
-            dispatcher.open(40, 1, busy, Prefetch::Count(1)).await;
+            feeds.open(40, 1, busy, Prefetch::Count(1)).await;
             rig.commit(1).await;
-            dispatcher.dispatched.recv().await.unwrap().0
+            feeds.dispatched.recv().await.unwrap().subscription
         };
-        let dispatched = async {
+        let first_subscription = async {
             tokio::select! {
-                subscription = bring => subscription,
+                subscription = receive_first => subscription,
                 () = task.run() => unreachable!("the session still holds its channels"),
             }
         };
-        assert_eq!(timeout(TIME_LIMIT, dispatched).await.unwrap(), 40);
+
+        assert_eq!(timeout(TIME_LIMIT, first_subscription).await.unwrap(), 40);
     }
 
     /// Without this bound, 760 of these clients use 950 MB of agent memory.
@@ -252,24 +299,27 @@ mod tests {
         let rig = Rig::new();
         let busy = rig.subscribers(1);
         rig.commit(BATCHES).await;
-        let (mut silent, silently) = Feeds::new(1);
-        let (mut reader, reading) = Feeds::new(1);
+        let (mut silent, silent_task) = Feeds::new(1);
+        let (mut reader, reader_task) = Feeds::new(1);
+
         let test = async {
             for subscription in 0..64 {
                 silent.open(subscription, 0, busy.clone(), Prefetch::Count(16)).await;
             }
             reader.open(0, 0, busy.clone(), Prefetch::Count(BATCHES)).await;
-            let mut read = Vec::new();
-            while read.len() < BATCHES - 1 - DISPATCHED_MAX {
-                read.push(reader.dispatched.recv().await.unwrap());
+            let mut items = Vec::new();
+            while items.len() < BATCHES - 1 - DISPATCHED_MAX {
+                items.push(reader.dispatched.recv().await.unwrap());
             }
         };
-        let read = async {
+        let tasks = async { tokio::join!(silent_task.run(), reader_task.run()) };
+        let test_with_tasks = async {
             tokio::select! {
                 () = test => {}
-                ((), ()) = async { tokio::join!(silently.run(), reading.run()) } => unreachable!("the sessions still hold their channels"),
+                ((), ()) = tasks => unreachable!("the sessions still hold their channels"),
             }
         };
-        timeout(TIME_LIMIT, read).await.expect("the silent client holds too many batches");
+
+        timeout(TIME_LIMIT, test_with_tasks).await.expect("the silent client holds too many batches");
     }
 }

@@ -18,16 +18,16 @@ pub(super) struct ReadTimeouts {
     frame_max: Duration,
     /// How long the session has waited for the rest of the current frame.
     frame_spent: Duration,
-    /// Bytes received during `frame_spent`.
+    /// Bytes received since the frame timeout was last reset.
     frame_bytes: usize,
 }
 
 impl ReadTimeouts {
-    pub(super) fn new(frame_max: Duration) -> Self {
+    pub(super) fn new(frame_timeout: Duration) -> Self {
         Self {
             silence_max: None,
             silent: Duration::ZERO,
-            frame_max,
+            frame_max: frame_timeout,
             frame_spent: Duration::ZERO,
             frame_bytes: 0,
         }
@@ -41,17 +41,25 @@ impl ReadTimeouts {
 
     /// Returns the time left for the next read, and the error to send if it times out.
     pub(super) fn left(&self, mid_frame: bool) -> Option<(Duration, Refusal)> {
-        let silence = self.silence_max.map(|max| (max.saturating_sub(self.silent), Refusal::Silent(max)));
-        let frame = mid_frame
-            .then(|| (self.frame_max.saturating_sub(self.frame_spent), Refusal::FrameTime(self.frame_max)));
-        silence.into_iter().chain(frame).min_by_key(|(left, _)| *left)
+        let heartbeat =
+            self.silence_max.map(|timeout| (timeout.saturating_sub(self.silent), Refusal::Silent(timeout)));
+        if !mid_frame {
+            return heartbeat;
+        }
+
+        // Both timeouts are running, so the one that expires first applies.
+        let frame_time_left = self.frame_max.saturating_sub(self.frame_spent);
+        match heartbeat {
+            Some((time_left, error)) if time_left <= frame_time_left => Some((time_left, error)),
+            _ => Some((frame_time_left, Refusal::FrameTime(self.frame_max))),
+        }
     }
 
     /// Records time spent waiting for data, whether or not any arrived.
-    pub(super) fn waited(&mut self, waited: Duration, mid_frame: bool) {
-        self.silent += waited;
+    pub(super) fn waited(&mut self, duration: Duration, mid_frame: bool) {
+        self.silent += duration;
         if mid_frame {
-            self.frame_spent += waited;
+            self.frame_spent += duration;
         }
     }
 
@@ -63,6 +71,7 @@ impl ReadTimeouts {
     /// Records a read of `bytes` and resets the heartbeat timeout.
     pub(super) fn heard(&mut self, bytes: usize) {
         self.silent = Duration::ZERO;
+
         self.frame_bytes += bytes;
         if self.frame_bytes >= FRAME_STEP_BYTES {
             self.frame_done();
@@ -71,7 +80,8 @@ impl ReadTimeouts {
 
     /// Resets the frame timeout.
     pub(super) fn frame_done(&mut self) {
-        (self.frame_spent, self.frame_bytes) = (Duration::ZERO, 0);
+        self.frame_spent = Duration::ZERO;
+        self.frame_bytes = 0;
     }
 }
 
@@ -89,27 +99,30 @@ mod tests {
     #[test]
     fn one_timeout_covers_all_reads_of_a_slow_frame() {
         let mut timeouts = ReadTimeouts::new(10 * SECOND);
-        for left in (1..=10).rev() {
-            assert_eq!(timeouts.left(true).map(|(left, _)| left), Some(left * SECOND));
+        for time_left in (1..=10).rev() {
+            assert_eq!(timeouts.left(true).map(|(time_left, _)| time_left), Some(time_left * SECOND));
             timeouts.waited(SECOND, true);
             timeouts.heard(1);
         }
         assert_eq!(timeouts.left(true), Some((Duration::ZERO, Refusal::FrameTime(10 * SECOND))));
+
         timeouts.frame_done();
-        assert_eq!(timeouts.left(true).map(|(left, _)| left), Some(10 * SECOND));
+        assert_eq!(timeouts.left(true).map(|(time_left, _)| time_left), Some(10 * SECOND));
     }
 
     #[test]
     fn heartbeats_may_be_late_but_not_missing() {
         let mut timeouts = ReadTimeouts::new(60 * SECOND);
         timeouts.expect_beats(10 * SECOND);
-        let silent = Some((25 * SECOND, Refusal::Silent(25 * SECOND)));
-        assert_eq!(timeouts.left(false), silent);
-        assert_eq!(timeouts.left(true), silent, "the shorter timeout counts");
+        let heartbeat_timeout = Some((25 * SECOND, Refusal::Silent(25 * SECOND)));
+        assert_eq!(timeouts.left(false), heartbeat_timeout);
+        assert_eq!(timeouts.left(true), heartbeat_timeout, "the shorter timeout counts");
+
         timeouts.waited(5 * SECOND, false);
-        assert_eq!(timeouts.left(false).map(|(left, _)| left), Some(20 * SECOND));
+        assert_eq!(timeouts.left(false).map(|(time_left, _)| time_left), Some(20 * SECOND));
+
         timeouts.heard(1);
-        assert_eq!(timeouts.left(false), silent);
+        assert_eq!(timeouts.left(false), heartbeat_timeout);
     }
 
     #[test]
@@ -118,7 +131,7 @@ mod tests {
         for _ in 0..1000 {
             timeouts.waited(SECOND, true);
             timeouts.heard(500);
-            assert!(timeouts.left(true).is_some_and(|(left, _)| !left.is_zero()));
+            assert!(timeouts.left(true).is_some_and(|(time_left, _)| !time_left.is_zero()));
         }
     }
 }

@@ -31,11 +31,13 @@ pub(super) struct TlsReader {
     socket: Socket,
 }
 
-/// The two halves of a TLS session.
+/// Splits a TLS session into its two halves.
 pub(super) fn split(stream: TlsStream) -> (TlsReader, TlsWriter) {
     let socket = stream.get_ref().0.clone();
-    let (half, writer) = tokio::io::split(stream);
-    (TlsReader { half, socket: socket.clone() }, TlsWriter { half: writer, socket })
+    let (read_half, write_half) = tokio::io::split(stream);
+    let reader = TlsReader { half: read_half, socket: socket.clone() };
+    let writer = TlsWriter { half: write_half, socket };
+    (reader, writer)
 }
 
 impl AsyncRead for TlsReader {

@@ -10,7 +10,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use forwarder::Clock;
-use futures_util::FutureExt as _;
+use forwarder::wire;
 use line::{Checked, Input, Sender};
 use spool::{CommitChain, Delivery};
 use tokio::sync::mpsc::error::TrySendError;
@@ -29,15 +29,20 @@ use super::refusal::Refusal;
 use super::session::{Action, CommittedTransaction, FrameContext, Gathered, Outgoing, Receipts, Session};
 use super::session_writer::{QueuedCommand, WriteCommand};
 use super::{Backend, SessionLimits};
-use crate::clients::budget::Budget;
+use crate::clients::budget::{Budget, Share};
 use crate::clients::network::with_a_share;
 use crate::clients::turn::Turn;
 use crate::clients::{Clients, ConnectionPermit};
 use crate::ingest::intake::PendingCommit;
-use crate::users::{Admission, Credentials};
+use crate::users::{Admission, Credentials, TrustedPeer};
 
 /// Buffered lines are flushed to the intake at this size, even if more frames are ready.
 const GATHERED_BYTES: usize = 64 * 1024;
+/// The capacity that a queue's line buffer may retain after a flush.
+const MAX_LINE_BUFFER_CAPACITY: usize = 2 * GATHERED_BYTES;
+
+/// The channel through which the reading side sends commands to the writing side.
+type WriteCommandSender = mpsc::Sender<Box<QueuedCommand>>;
 
 /// The reason the reader stopped.
 #[derive(Debug)]
@@ -109,29 +114,33 @@ pub(super) struct SessionReader<R> {
 }
 
 impl<R: Reader> SessionReader<R> {
-    /// Creates the reader for session `number`. On the first subscription, `task` receives the dispatcher task to run
-    /// alongside the session.
+    /// Creates the reader for session `number`. On the first subscription, the dispatcher task is sent to
+    /// `task_sender`, to be run alongside the session.
     pub(super) fn new(
         reader: R,
-        common: Arc<Common>,
+        context: Arc<Common>,
         client: ClientIdentity,
         number: u64,
-        task: oneshot::Sender<DispatcherTask>,
+        task_sender: oneshot::Sender<DispatcherTask>,
     ) -> Self {
-        let mut next_backend = common.backend.clone();
-        let backend = Arc::clone(&next_backend.borrow_and_update());
-        let limits = common.limits;
-        let limited_client = with_a_share(client.address);
-        let share = || common.budget.share(limited_client);
-        let subscriber_place = common.subscriber_places.share(limited_client);
+        let mut backend_updates = context.backend.clone();
+        let backend = Arc::clone(&backend_updates.borrow_and_update());
+
+        let limits = context.limits;
+        // The last byte is the NUL after the body.
+        let max_frame_bytes = limits.header_bytes + limits.body_bytes + 1;
+        let quota_network = with_a_share(client.address);
+        let new_memory_share = || context.budget.share(quota_network);
+        let subscriber_slot = context.subscriber_places.share(quota_network);
+
         Self {
             reader,
             from: Sender { input: Input::Stomp, peer: client.address.to_string().into() },
-            session: Session::new(Arc::clone(&backend.settings), number, share(), subscriber_place),
+            session: Session::new(Arc::clone(&backend.settings), number, new_memory_share(), subscriber_slot),
             chain: None,
-            dispatcher: Dispatcher::new(task),
+            dispatcher: Dispatcher::new(task_sender),
             decoder: Decoder::new(&limits),
-            buffer: ReadBuffer::new(limits.header_bytes + limits.body_bytes + 1, share()),
+            buffer: ReadBuffer::new(max_frame_bytes, new_memory_share()),
             timeouts: ReadTimeouts::new(limits.frame_time),
             turn: Turn::default(),
             reads_first: false,
@@ -142,18 +151,18 @@ impl<R: Reader> SessionReader<R> {
             admission: None,
             client,
             backend,
-            next_backend,
-            common,
+            next_backend: backend_updates,
+            common: context,
         }
     }
 
     /// Reads until the session ends. The writing side ends once `commands` is dropped.
-    pub(super) async fn run(&mut self, commands: mpsc::Sender<Box<QueuedCommand>>) -> ReaderEnd {
+    pub(super) async fn run(&mut self, commands: WriteCommandSender) -> ReaderEnd {
         loop {
-            let step = match self.next().await {
+            let result = match self.next().await {
                 // Boxed to keep idle sessions small, since there may be thousands.
                 Ok(Event::Read) => Box::pin(self.digest(&commands)).await,
-                Ok(Event::Dispatched(dispatched)) => Box::pin(self.deliver(dispatched, &commands)).await,
+                Ok(Event::Dispatched(item)) => Box::pin(self.deliver(item, &commands)).await,
                 Ok(Event::Reloaded) => Box::pin(self.reload(&commands)).await,
                 Ok(Event::Idle) => {
                     self.buffer.release();
@@ -161,21 +170,22 @@ impl<R: Reader> SessionReader<R> {
                     Ok(())
                 }
                 Err(Unread::Ended(end)) => Err(end),
-                Err(Unread::Refused(refusal)) => {
-                    self.carry_out(self.session.refuse(refusal, None), &commands).await
+                Err(Unread::Refused(error)) => {
+                    self.carry_out(self.session.refuse(error, None), &commands).await
                 }
             };
-            if let Err(end) = step {
+
+            if let Err(end) = result {
                 return end;
             }
         }
     }
 
     /// Switches to the new topology after a reload. Disconnects a client that is no longer allowed to log in.
-    async fn reload(&mut self, commands: &mpsc::Sender<Box<QueuedCommand>>) -> Result<(), ReaderEnd> {
+    async fn reload(&mut self, commands: &WriteCommandSender) -> Result<(), ReaderEnd> {
         match self.replace_backend().await {
             Ok(()) => self.digest(commands).await,
-            Err(refusal) => self.carry_out(self.session.refuse(refusal, None), commands).await,
+            Err(error) => self.carry_out(self.session.refuse(error, None), commands).await,
         }
     }
 
@@ -185,15 +195,19 @@ impl<R: Reader> SessionReader<R> {
         if self.must_end() {
             return Ok(());
         }
-        let next = Arc::clone(&self.next_backend.borrow_and_update());
+
+        let new_backend = Arc::clone(&self.next_backend.borrow_and_update());
         // A subscription refers to its queue by index, and cannot outlive that queue's leases.
-        if self.dispatcher.has_started() && next.subscribers != self.backend.subscribers {
+        if self.dispatcher.has_started() && new_backend.subscribers != self.backend.subscribers {
             return Err(Refusal::Reloaded);
         }
-        self.backend = next;
-        if let Some(before) = &self.admission {
-            self.admission = Some(self.backend.users.admit_again(before, &self.client.names).await?);
+        self.backend = new_backend;
+
+        if let Some(old_admission) = &self.admission {
+            let admission = self.backend.users.admit_again(old_admission, &self.client.names).await?;
+            self.admission = Some(admission);
         }
+
         // The queue of a waiting frame may have a different index now.
         self.awaited_queue = None;
         let permissions = self.admission.as_ref().map(|admission| admission.permissions.clone());
@@ -206,59 +220,61 @@ impl<R: Reader> SessionReader<R> {
     }
 
     /// Processes the frames in the data that was read.
-    async fn digest(&mut self, commands: &mpsc::Sender<Box<QueuedCommand>>) -> Result<(), ReaderEnd> {
+    async fn digest(&mut self, commands: &WriteCommandSender) -> Result<(), ReaderEnd> {
         let now_seconds = self.common.clock.now_seconds();
-        let is_limited = self.backend.intake.cardinality().is_limited();
-        let mut used = 0;
+        let has_cardinality_limit = self.backend.intake.cardinality().is_limited();
+        let mut consumed_bytes = 0;
         loop {
             // Read the clock again, because the previous frame may have been throttled.
             let now = Instant::now();
             // Check this for every frame, because its lines do not wait for free space at any later stage.
-            let full = self.backend.intake.full().among(&self.backend.settings.destinations);
-            let context = FrameContext { now, now_seconds, full: &full };
-            let unread = &self.buffer.unread()[used..];
+            let full_queues = self.backend.intake.full().among(&self.backend.settings.destinations);
+            let context = FrameContext { now, now_seconds, full: &full_queues };
+
+            let input = &self.buffer.unread()[consumed_bytes..];
             let version = self.session.version();
-            let action = match self.decoder.decode(version, unread) {
-                Ok(Decoded::Frame(frame, bytes)) => {
-                    self.awaited_queue = self.session.waits_for(&frame, &full);
+            let action = match self.decoder.decode(version, input) {
+                Ok(Decoded::Frame(frame, length)) => {
+                    self.awaited_queue = self.session.waits_for(&frame, &full_queues);
                     if self.awaited_queue.is_some() {
+                        // Leave the frame in the buffer until its queue has free space.
                         self.decoder.put_back();
-                        self.buffer.consume(used);
+                        self.buffer.consume(consumed_bytes);
                         return self.flush(commands).await;
                     }
-                    used += bytes;
+
+                    consumed_bytes += length;
                     self.timeouts.frame_done();
                     // The read counted only the encoded size of a dictionary-encoded frame.
-                    let restored_bytes = frame.body.len().saturating_sub(bytes);
+                    let restored_bytes = frame.body.len().saturating_sub(length);
                     let action = self.session.frame(&frame, context);
                     self.turn.processed(restored_bytes).await;
                     action
                 }
-                Ok(Decoded::Partial(bytes)) => {
-                    let head = self.decoder.head(version, unread);
-                    self.awaited_queue = head.and_then(|head| self.session.waits_for(&head, &full));
-                    self.buffer.consume(used + bytes);
+                Ok(Decoded::Partial(length)) => {
+                    // The head of a SEND is enough to apply backpressure, before its body is read.
+                    let head = self.decoder.head(version, input);
+                    self.awaited_queue = head.and_then(|head| self.session.waits_for(&head, &full_queues));
+                    self.buffer.consume(consumed_bytes + length);
                     return self.flush(commands).await;
                 }
-                Err(fault) => {
-                    let head = self.decoder.head(version, unread);
-                    let receipt = head.and_then(|head| head.header("receipt").map(|id| id.into_owned()));
-                    self.session.refuse(fault.into(), receipt.as_deref())
+                Err(error) => {
+                    let head = self.decoder.head(version, input);
+                    let receipt_id = head.and_then(|head| head.header("receipt").map(|id| id.into_owned()));
+                    self.session.refuse(error.into(), receipt_id.as_deref())
                 }
             };
+
             self.carry_out(action, commands).await?;
             // The intake applies the cardinality limit, and a RECEIPT must count only the lines of its own frame.
-            if is_limited {
+            if has_cardinality_limit {
                 self.flush(commands).await?;
             }
         }
     }
 
-    async fn carry_out(
-        &mut self,
-        action: Action,
-        commands: &mpsc::Sender<Box<QueuedCommand>>,
-    ) -> Result<(), ReaderEnd> {
+    /// Executes the action for a frame. The common case, which only buffers lines, does not allocate.
+    async fn carry_out(&mut self, action: Action, commands: &WriteCommandSender) -> Result<(), ReaderEnd> {
         match action {
             Action::GoOn if self.session.gathered.lines_bytes() < GATHERED_BYTES => Ok(()),
             Action::GoOn => self.flush(commands).await,
@@ -267,53 +283,31 @@ impl<R: Reader> SessionReader<R> {
         }
     }
 
+    /// Executes any action. Its future is large, so the caller boxes it.
     async fn carry_out_apart(
         &mut self,
         action: Action,
-        commands: &mpsc::Sender<Box<QueuedCommand>>,
+        commands: &WriteCommandSender,
     ) -> Result<(), ReaderEnd> {
-        self.client.permit.iter_mut().for_each(|permit| permit.spoke());
+        if let Some(permit) = &mut self.client.permit {
+            permit.spoke();
+        }
+
         match action {
             Action::GoOn => self.flush(commands).await,
             Action::Admit(credentials) => match self.admit(credentials).await {
-                Action::Open(beats) => self.open(beats, commands).await,
-                Action::Close { last, why } => self.close(last, why, commands).await,
+                Action::Open(heartbeats) => self.open(heartbeats, commands).await,
+                Action::Close { last: final_frames, why: error } => {
+                    self.close(final_frames, error, commands).await
+                }
                 _ => Ok(()),
             },
-            Action::Open(beats) => self.open(beats, commands).await,
-            Action::Commit(CommittedTransaction { mut lines, acked }, share) => {
-                self.flush(commands).await?;
-                let ends = acked.into_iter().map(Delivery::answered).collect();
-                let count = lines.checked.iter().map(Checked::line_count).sum();
-                let Backend { settings, intake, .. } = &*self.backend;
-                let pending =
-                    intake.accept_whole(&self.from, &settings.destinations, &mut lines.checked, ends).await;
-                self.after_commit(pending, lines.receipts, commands).await?;
-                drop((lines.checked, share));
-                self.slow_down(count).await;
-                Ok(())
+            Action::Open(heartbeats) => self.open(heartbeats, commands).await,
+            Action::Commit(transaction, memory_share) => {
+                self.commit_transaction(transaction, memory_share, commands).await
             }
             Action::Pass { queue, peer, decoded, receipts } => {
-                self.flush(commands).await?;
-                let Backend { settings, intake, .. } = &*self.backend;
-                let now = self.common.clock.read();
-                settings.neighbours.heard(peer.name(), decoded.news.clone(), now);
-                if let Some(label) = &decoded.batch.label {
-                    settings.delivery.watermarks.received(label, now.wall);
-                }
-                let from = Sender { input: Input::Node, ..self.from.clone() };
-                let chain = self.chain.get_or_insert_default();
-                let accepted = intake.accept_peer_batch(
-                    chain,
-                    &from,
-                    &settings.destinations[queue],
-                    &peer,
-                    &decoded.batch,
-                    &decoded.lines,
-                );
-                // Without the box, each idle session would hold the memory of this future.
-                let pending = Box::pin(accepted).await;
-                self.after_commit(pending, receipts, commands).await
+                self.store_peer_batch(queue, &peer, &decoded, receipts, commands).await
             }
             Action::Watermark(peer, watermark) => {
                 let watermark_tracker = &self.backend.settings.delivery.watermarks;
@@ -334,14 +328,76 @@ impl<R: Reader> SessionReader<R> {
             }
             Action::Acked { deliveries, receipts } => self.acked(deliveries, receipts, commands).await,
             Action::SetAside { deliveries, reason } => {
+                tracing::debug!(
+                    peer = %self.from.peer,
+                    batches = deliveries.len(),
+                    "setting aside the batches that a subscriber rejected"
+                );
+
                 let reason = format!("the subscriber at {} reported: {reason}", self.from.peer);
                 for delivery in deliveries {
                     delivery.answered().set_aside(&reason).map_err(|_| ReaderEnd::Unwritten)?;
                 }
                 Ok(())
             }
-            Action::Close { last, why } => self.close(last, why, commands).await,
+            Action::Close { last: final_frames, why: error } => {
+                self.close(final_frames, error, commands).await
+            }
         }
+    }
+
+    /// Commits the lines and acknowledgements of a transaction atomically. `memory_share` accounts for its lines.
+    async fn commit_transaction(
+        &mut self,
+        transaction: CommittedTransaction,
+        memory_share: Share,
+        commands: &WriteCommandSender,
+    ) -> Result<(), ReaderEnd> {
+        let CommittedTransaction { mut lines, acked: acked_deliveries } = transaction;
+
+        // The transaction must not overtake earlier SENDs.
+        self.flush(commands).await?;
+
+        let acks = acked_deliveries.into_iter().map(Delivery::answered).collect();
+        let line_count = lines.checked.iter().map(Checked::line_count).sum();
+        let Backend { settings, intake, .. } = &*self.backend;
+        let commit = intake.accept_whole(&self.from, &settings.destinations, &mut lines.checked, acks).await;
+        self.after_commit(commit, lines.receipts, commands).await?;
+
+        // Return the memory before the client is throttled.
+        drop(lines.checked);
+        drop(memory_share);
+        self.slow_down(line_count).await;
+        Ok(())
+    }
+
+    /// Hands another node's batch to the intake, and queues its receipt.
+    async fn store_peer_batch(
+        &mut self,
+        queue: usize,
+        peer: &TrustedPeer,
+        decoded: &wire::Decoded,
+        receipts: Receipts,
+        commands: &WriteCommandSender,
+    ) -> Result<(), ReaderEnd> {
+        self.flush(commands).await?;
+
+        let Backend { settings, intake, .. } = &*self.backend;
+        let now = self.common.clock.read();
+        settings.neighbours.heard(peer.name(), decoded.news.clone(), now);
+        if let Some(origin) = &decoded.batch.label {
+            settings.delivery.watermarks.received(origin, now.wall);
+        }
+
+        let sender = Sender { input: Input::Node, ..self.from.clone() };
+        let chain = self.chain.get_or_insert_default();
+        let destination = &settings.destinations[queue];
+        let accept_batch =
+            intake.accept_peer_batch(chain, &sender, destination, peer, &decoded.batch, &decoded.lines);
+        // Without the box, each idle session would hold the memory of this future.
+        let commit = Box::pin(accept_batch).await;
+
+        self.after_commit(commit, receipts, commands).await
     }
 
     /// Checks the client's credentials, and opens or rejects the session.
@@ -353,51 +409,53 @@ impl<R: Reader> SessionReader<R> {
                 self.admission = Some(admission);
                 self.session.admitted(permissions)
             }
-            Err(denied) => self.session.refuse(denied.into(), None),
+            Err(error) => self.session.refuse(error.into(), None),
         }
     }
 
-    async fn open(
-        &mut self,
-        beats: Beats,
-        commands: &mpsc::Sender<Box<QueuedCommand>>,
-    ) -> Result<(), ReaderEnd> {
-        let code = self.session.has_code().then(SharedCode::default);
+    /// Applies the negotiated options to both sides of the session, and sends CONNECTED.
+    async fn open(&mut self, heartbeats: Beats, commands: &WriteCommandSender) -> Result<(), ReaderEnd> {
+        let codec = if self.session.has_code() { Some(SharedCode::default()) } else { None };
         self.backend.intake.troubled_clients().session_began(self.client.address);
-        self.decoder.open(code.clone());
-        let Beats { ours, clients } = beats;
-        if let Some(interval) = clients {
+        self.decoder.open(codec.clone());
+        if let Some(interval) = heartbeats.clients {
             self.timeouts.expect_beats(interval);
         }
-        let open = WriteCommand::Open { version: self.session.version(), beat: ours, code };
-        self.enqueue(open, 0, commands).await?;
+
+        let command =
+            WriteCommand::Open { version: self.session.version(), beat: heartbeats.ours, code: codec };
+        self.enqueue(command, 0, commands).await?;
         self.flush(commands).await?;
+
         // Throttling carries over from the client's previous session, but CONNECTED is sent first.
         self.slow_down(0).await;
         Ok(())
     }
 
+    /// Flushes the session and queues its last frames. Always returns the reason for which the reader stops.
     async fn close(
         &mut self,
-        last: Vec<u8>,
-        why: Option<Refusal>,
-        commands: &mpsc::Sender<Box<QueuedCommand>>,
+        final_frames: Vec<u8>,
+        error: Option<Refusal>,
+        commands: &WriteCommandSender,
     ) -> Result<(), ReaderEnd> {
-        if matches!(why, Some(Refusal::Denied(_))) {
+        if matches!(error, Some(Refusal::Denied(_))) {
             self.common.clients.refused_login();
         }
+
         self.flush(commands).await?;
-        let bytes = last.len();
-        self.enqueue(WriteCommand::Last(last), bytes, commands).await?;
-        Err(why.map_or(ReaderEnd::Disconnected, ReaderEnd::Refused))
+        let bytes = final_frames.len();
+        self.enqueue(WriteCommand::Last(final_frames), bytes, commands).await?;
+
+        match error {
+            Some(error) => Err(ReaderEnd::Refused(error)),
+            None => Err(ReaderEnd::Disconnected),
+        }
     }
 
     /// Passes a batch or watermarks for a subscriber to the writer.
-    async fn deliver(
-        &mut self,
-        (subscription, content): Dispatched,
-        commands: &mpsc::Sender<Box<QueuedCommand>>,
-    ) -> Result<(), ReaderEnd> {
+    async fn deliver(&mut self, item: Dispatched, commands: &WriteCommandSender) -> Result<(), ReaderEnd> {
+        let Dispatched { subscription, content } = item;
         let outgoing = match content {
             Content::Batch(delivery, batch) => self.session.deliver(subscription, delivery, batch),
             Content::Watermarks(watermarks) => {
@@ -405,14 +463,23 @@ impl<R: Reader> SessionReader<R> {
                 return self.flush(commands).await;
             }
         };
+
         match outgoing {
-            Outgoing::Message { frame, is_for_code, done, left_out } => {
-                self.backend.intake.metrics().left_out(left_out);
+            Outgoing::Message {
+                frame,
+                is_for_code: needs_encoded_frame,
+                done: auto_ack,
+                left_out: omitted_samples,
+            } => {
+                self.backend.intake.metrics().left_out(omitted_samples);
                 let bytes = frame.len();
-                let done = done.map(Delivery::answered);
-                self.enqueue(WriteCommand::Message { frame, is_for_code, done }, bytes, commands).await
+                let auto_ack = auto_ack.map(Delivery::answered);
+                let command =
+                    WriteCommand::Message { frame, is_for_code: needs_encoded_frame, done: auto_ack };
+                self.enqueue(command, bytes, commands).await
             }
             Outgoing::Damaged(delivery, reason) => {
+                tracing::debug!(peer = %self.from.peer, "setting aside a corrupt batch instead of sending it");
                 delivery.answered().set_aside(&reason).map_err(|_| ReaderEnd::Unwritten)
             }
             Outgoing::Nobody => Ok(()),
@@ -425,7 +492,7 @@ impl<R: Reader> SessionReader<R> {
         &mut self,
         deliveries: Vec<Delivery>,
         receipts: Receipts,
-        commands: &mpsc::Sender<Box<QueuedCommand>>,
+        commands: &WriteCommandSender,
     ) -> Result<(), ReaderEnd> {
         let deliveries = deliveries.into_iter().map(Delivery::answered);
         if receipts.frames.is_empty() {
@@ -434,12 +501,13 @@ impl<R: Reader> SessionReader<R> {
             }
             return Ok(());
         }
-        let pending = self.backend.intake.end(deliveries.collect()).await;
-        self.after_commit(pending, receipts, commands).await
+
+        let commit = self.backend.intake.end(deliveries.collect()).await;
+        self.after_commit(commit, receipts, commands).await
     }
 
     /// Hands the buffered lines to the intake, and the replies to the writer.
-    async fn flush(&mut self, commands: &mpsc::Sender<Box<QueuedCommand>>) -> Result<(), ReaderEnd> {
+    async fn flush(&mut self, commands: &WriteCommandSender) -> Result<(), ReaderEnd> {
         let replies = std::mem::take(&mut self.session.replies);
         if !replies.is_empty() {
             let bytes = replies.len();
@@ -448,45 +516,56 @@ impl<R: Reader> SessionReader<R> {
         if let Some(mesh) = self.session.other_mesh.take() {
             self.backend.settings.other_meshes.came(&mesh, &self.from.peer);
         }
-        let Gathered { checked, receipts } = &mut self.session.gathered;
-        let lines = checked.iter().map(Checked::line_count).sum();
+
+        let Gathered { checked: lines_by_queue, receipts } = &mut self.session.gathered;
+        let line_count = lines_by_queue.iter().map(Checked::line_count).sum();
         // Receipts for empty frames must still follow the receipts for earlier frames.
-        if checked.iter().all(Checked::is_empty) && receipts.frames.is_empty() {
+        if lines_by_queue.iter().all(Checked::is_empty) && receipts.frames.is_empty() {
             return Ok(());
         }
-        let mut pending = PendingCommit::default();
-        let queues = self.backend.settings.destinations.iter().zip(checked);
-        for (queue, checked) in queues.filter(|(_, checked)| !checked.is_empty()) {
-            pending.add(self.backend.intake.take(&self.from, queue, checked).await);
-            checked.shrink_to(2 * GATHERED_BYTES);
+
+        let mut commit = PendingCommit::default();
+        for (destination, lines) in self.backend.settings.destinations.iter().zip(lines_by_queue) {
+            if lines.is_empty() {
+                continue;
+            }
+            commit.add(self.backend.intake.take(&self.from, destination, lines).await);
+            lines.shrink_to(MAX_LINE_BUFFER_CAPACITY);
         }
+
         let receipts = std::mem::take(receipts);
-        self.after_commit(pending, receipts, commands).await?;
-        self.slow_down(lines).await;
+        self.after_commit(commit, receipts, commands).await?;
+        self.slow_down(line_count).await;
         Ok(())
     }
 
     /// Pauses reading if the client has exceeded its rate limit. Peer nodes are exempt, because their in-flight batches
     /// are already limited.
-    async fn slow_down(&mut self, lines: u64) {
-        let begun = Instant::now();
-        let permit = self.client.permit.as_mut().filter(|_| !self.session.is_peer());
-        if let Some(due) = permit.and_then(|permit| permit.sent(lines, begun)) {
-            let drained = drain_begins(self.next_backend.clone());
-            Box::pin(self.common.stop.run_until_cancelled(timeout_at(due, drained))).await;
-            self.session.was_slowed(begun.elapsed());
+    async fn slow_down(&mut self, line_count: u64) {
+        if self.session.is_peer() {
+            return;
         }
+        let Some(permit) = &mut self.client.permit else { return };
+
+        let started_at = Instant::now();
+        let Some(resume_at) = permit.sent(line_count, started_at) else { return };
+
+        // A drain or a shutdown ends the pause early.
+        let drain_start = drain_begins(self.next_backend.clone());
+        Box::pin(self.common.stop.run_until_cancelled(timeout_at(resume_at, drain_start))).await;
+        self.session.was_slowed(started_at.elapsed());
     }
 
+    /// Queues `receipts`, to be written once `commit` is on disk.
     async fn after_commit(
         &self,
-        pending: PendingCommit,
+        commit: PendingCommit,
         mut receipts: Receipts,
-        commands: &mpsc::Sender<Box<QueuedCommand>>,
+        commands: &WriteCommandSender,
     ) -> Result<(), ReaderEnd> {
-        receipts.add_refused(self.session.version(), pending.over_limit);
+        receipts.add_refused(self.session.version(), commit.over_limit);
         let bytes = receipts.frames.len();
-        self.enqueue(WriteCommand::AfterCommit(pending, receipts), bytes, commands).await
+        self.enqueue(WriteCommand::AfterCommit(commit, receipts), bytes, commands).await
     }
 
     /// Passes a command to the writing side. Waits while too many bytes are outstanding.
@@ -494,48 +573,59 @@ impl<R: Reader> SessionReader<R> {
         &self,
         command: WriteCommand,
         bytes: usize,
-        commands: &mpsc::Sender<Box<QueuedCommand>>,
+        commands: &WriteCommandSender,
     ) -> Result<(), ReaderEnd> {
-        let bytes = (bytes + size_of::<QueuedCommand>()).min(self.common.limits.outstanding_bytes);
-        let permits = u32::try_from(bytes).unwrap_or(u32::MAX);
-        let mut queued = Box::new(QueuedCommand { command, permit: None });
+        // Cap the charge at the limit, or an oversized command would wait forever.
+        let charged_bytes = (bytes + size_of::<QueuedCommand>()).min(self.common.limits.outstanding_bytes);
+        let permits = u32::try_from(charged_bytes).unwrap_or(u32::MAX);
+        let mut queued_command = Box::new(QueuedCommand { command, permit: None });
+
+        // Fast path: the writing side has capacity, so there is nothing to wait for.
         if let Ok(permit) = Arc::clone(&self.outstanding).try_acquire_many_owned(permits) {
-            queued.permit = Some(permit);
-            match commands.try_send(queued) {
+            queued_command.permit = Some(permit);
+            match commands.try_send(queued_command) {
                 Ok(()) => return Ok(()),
                 Err(TrySendError::Closed(_)) => return Err(ReaderEnd::Unwritten),
-                Err(TrySendError::Full(full)) => queued = full,
+                Err(TrySendError::Full(unsent_command)) => queued_command = unsent_command,
             }
         }
-        Box::pin(self.enqueue_later(queued, permits, commands)).await
+
+        Box::pin(self.enqueue_later(queued_command, permits, commands)).await
     }
 
+    /// Waits for `permits` and a channel slot, then passes the command to the writing side.
     async fn enqueue_later(
         &self,
-        mut queued: Box<QueuedCommand>,
+        mut queued_command: Box<QueuedCommand>,
         permits: u32,
-        commands: &mpsc::Sender<Box<QueuedCommand>>,
+        commands: &WriteCommandSender,
     ) -> Result<(), ReaderEnd> {
-        let sent = async {
-            if queued.permit.is_none() {
+        let send_command = async {
+            if queued_command.permit.is_none() {
                 // The semaphore is never closed.
-                queued.permit = Arc::clone(&self.outstanding).acquire_many_owned(permits).await.ok();
+                queued_command.permit = Arc::clone(&self.outstanding).acquire_many_owned(permits).await.ok();
             }
-            commands.send(queued).await
+            commands.send(queued_command).await
         };
+
         // This session may delay a drain by at most the shutdown grace period.
-        let stop_time = self.common.limits.stop_time;
-        let too_late = drain_begins(self.next_backend.clone()).then(|()| sleep(stop_time));
+        let grace_period = self.common.limits.stop_time;
+        let drain_start = drain_begins(self.next_backend.clone());
+        let drain_timeout = async {
+            drain_start.await;
+            sleep(grace_period).await;
+        };
+
         tokio::select! {
-            sent = sent => sent.map_err(|_| ReaderEnd::Unwritten),
-            () = too_late, if !self.backend.settings.is_draining => Err(ReaderEnd::Unwritten),
+            result = send_command => result.map_err(|_| ReaderEnd::Unwritten),
+            () = drain_timeout, if !self.backend.settings.is_draining => Err(ReaderEnd::Unwritten),
         }
     }
 }
 
 /// Waits until the agent is being drained.
-async fn drain_begins(mut backend: watch::Receiver<Arc<Backend>>) {
-    if backend.wait_for(|next| next.settings.is_draining).await.is_err() {
+async fn drain_begins(mut backend_updates: watch::Receiver<Arc<Backend>>) {
+    if backend_updates.wait_for(|backend| backend.settings.is_draining).await.is_err() {
         pending().await
     }
 }

@@ -23,11 +23,11 @@ use crate::ingest::intake::PendingCommit;
 /// A command from the reading side.
 #[derive(Debug)]
 pub(super) enum WriteCommand {
-    /// The session is open and uses `version`. Send a heartbeat at least every `beat`.
+    /// The session is open, with this version, maximum heartbeat interval and dictionary encoding state.
     Open { version: Version, beat: Option<Duration>, code: Option<SharedCode> },
     /// Write immediately.
     Now(Vec<u8>),
-    /// Write immediately, then confirm `done` so that the spool may delete the batch.
+    /// Write immediately, then confirm the delivery, if any, so that the spool may delete the batch.
     Message { frame: Vec<u8>, is_for_code: bool, done: Option<Delivery> },
     /// Write once the pending commit is on disk.
     AfterCommit(PendingCommit, Receipts),
@@ -69,10 +69,11 @@ pub(super) struct SessionWriter<W> {
     /// No more commands will come.
     closing: bool,
     waiting: VecDeque<WaitingFrames>,
-    /// Frames to write now. `out_permit` is the permit for their bytes.
+    /// Frames to write now.
     out: Vec<u8>,
+    /// The permit for the bytes of those frames.
     out_permit: Option<OwnedSemaphorePermit>,
-    /// Deliveries to confirm once `out` is written.
+    /// Deliveries to confirm once those frames are written.
     done: Vec<Delivery>,
 }
 
@@ -85,11 +86,11 @@ struct WaitingFrames {
 }
 
 impl<W: Writer> SessionWriter<W> {
-    /// `write_time` is the write timeout. It does not expire while the connection is making progress.
-    pub(super) fn new(writer: W, write_time: Duration) -> Self {
+    /// Creates the writing side. `write_timeout` does not expire while the connection is making progress.
+    pub(super) fn new(writer: W, write_timeout: Duration) -> Self {
         Self {
             writer,
-            write_time,
+            write_time: write_timeout,
             version: Version::V1_0,
             beat: None,
             code: None,
@@ -110,53 +111,73 @@ impl<W: Writer> SessionWriter<W> {
         mut commands: mpsc::Receiver<Box<QueuedCommand>>,
     ) -> impl Future<Output = WriterEnd> {
         async move {
-            let mut failed = None;
-            while failed.is_none() && !(self.closing && self.waiting.is_empty()) {
+            let mut commit_error = None;
+            while commit_error.is_none() && !self.is_finished() {
                 tokio::select! {
                     biased;
-                    settled = settled(self.waiting.front()) => failed = self.settle(settled).err(),
-                    queued = commands.recv(), if !self.closing => self.take(queued),
+                    result = settled(self.waiting.front()) => commit_error = self.settle(result).err(),
+                    command = commands.recv(), if !self.closing => self.take(command),
                     () = until(self.beat_due()) => self.out.push(b'\n'),
                 }
-                while let Some(queued) = commands.recv().now_or_never().filter(|_| !self.closing) {
-                    self.take(queued);
+
+                // Collect everything else that is ready, so that it is sent in the same write.
+                while let Some(command) = commands.recv().now_or_never() {
+                    if self.closing {
+                        break;
+                    }
+                    self.take(command);
                 }
-                while failed.is_none()
-                    && let Some(settled) = settled(self.waiting.front()).now_or_never()
-                {
-                    failed = self.settle(settled).err();
+                while commit_error.is_none() {
+                    let Some(result) = settled(self.waiting.front()).now_or_never() else { break };
+                    commit_error = self.settle(result).err();
                 }
+
                 if !self.flush().await {
                     return WriterEnd::NotRead;
                 }
             }
+
             // An error only means that the client has already disconnected.
             drop(timeout(self.write_time, self.writer.stream().shutdown()).await);
-            failed.map_or(WriterEnd::Done, WriterEnd::NotCommitted)
+            match commit_error {
+                Some(error) => WriterEnd::NotCommitted(error),
+                None => WriterEnd::Done,
+            }
         }
     }
 
-    fn take(&mut self, queued: Option<Box<QueuedCommand>>) {
-        let Some(queued) = queued else {
-            return self.close();
+    /// Whether no more commands will come and no frame is waiting for a commit.
+    fn is_finished(&self) -> bool {
+        self.closing && self.waiting.is_empty()
+    }
+
+    /// Executes a command. `None` means that the reading side has closed the channel.
+    fn take(&mut self, queued_command: Option<Box<QueuedCommand>>) {
+        let Some(queued_command) = queued_command else {
+            self.close();
+            return;
         };
-        let QueuedCommand { command, permit } = *queued;
+
+        let QueuedCommand { command, permit } = *queued_command;
         match command {
-            WriteCommand::Open { version, beat, code } => {
-                (self.version, self.beat, self.code) = (version, beat, code)
+            WriteCommand::Open { version, beat: heartbeat_interval, code: codec } => {
+                self.version = version;
+                self.beat = heartbeat_interval;
+                self.code = codec;
             }
             WriteCommand::Now(frames) => self.write(frames, permit),
-            WriteCommand::Message { frame, is_for_code, done } => {
-                match self.code.as_ref().filter(|_| is_for_code) {
-                    Some(code) => {
-                        code.lock().put(&frame, &mut self.out);
-                        merge(&mut self.out_permit, permit);
-                    }
-                    None => self.write(frame, permit),
+            WriteCommand::Message { frame, is_for_code: needs_encoded_frame, done: auto_ack } => {
+                if needs_encoded_frame && let Some(codec) = &self.code {
+                    codec.lock().put(&frame, &mut self.out);
+                    merge(&mut self.out_permit, permit);
+                } else {
+                    self.write(frame, permit);
                 }
-                self.done.extend(done);
+                if let Some(delivery) = auto_ack {
+                    self.done.push(delivery);
+                }
             }
-            WriteCommand::AfterCommit(pending, receipts) => self.wait_for(pending, receipts, permit),
+            WriteCommand::AfterCommit(commit, receipts) => self.wait_for(commit, receipts, permit),
             WriteCommand::Last(frames) => {
                 self.close();
                 let receipts = Receipts { frames, first: None, first_refused: 0 };
@@ -167,24 +188,37 @@ impl<W: Writer> SessionWriter<W> {
 
     /// Queues receipts until their commit. Receipts for the same commit share an entry. Lines without a receipt are
     /// merged with the next entry, so only the last entry can lack receipts.
-    fn wait_for(&mut self, pending: PendingCommit, receipts: Receipts, permit: Option<OwnedSemaphorePermit>) {
-        let is_awaited = !receipts.frames.is_empty();
-        let permit = permit.filter(|_| is_awaited);
+    fn wait_for(
+        &mut self,
+        commit: PendingCommit,
+        receipts: Receipts,
+        mut permit: Option<OwnedSemaphorePermit>,
+    ) {
+        let has_receipts = !receipts.frames.is_empty();
+        if !has_receipts {
+            // There is nothing to write, so release the permit now.
+            permit = None;
+        }
+
         match self.waiting.back_mut() {
-            Some(last) if last.receipts.frames.is_empty() || last.pending.shares_commit_with(&pending) => {
-                last.pending.add(pending);
+            Some(last) if last.receipts.frames.is_empty() || last.pending.shares_commit_with(&commit) => {
+                last.pending.add(commit);
                 last.receipts.append(receipts);
                 merge(&mut last.permit, permit);
             }
-            _ => self.waiting.push_back(WaitingFrames { pending, receipts, permit }),
+            _ => self.waiting.push_back(WaitingFrames { pending: commit, receipts, permit }),
         }
-        if is_awaited {
+
+        if has_receipts {
             self.hurry();
         }
     }
 
+    /// Requests that the last pending commit is made without delay.
     fn hurry(&self) {
-        self.waiting.back().inspect(|last| last.pending.hurry());
+        if let Some(last) = self.waiting.back() {
+            last.pending.hurry();
+        }
     }
 
     /// Stops accepting commands and expedites the last commit, because the client, a shutdown or a drain is waiting for
@@ -195,34 +229,38 @@ impl<W: Writer> SessionWriter<W> {
     }
 
     /// Handles the result of the oldest pending commit by writing its receipts or an ERROR.
-    fn settle(&mut self, settled: Result<(), CommitError>) -> Result<(), CommitError> {
+    fn settle(&mut self, result: Result<(), CommitError>) -> Result<(), CommitError> {
         let Some(WaitingFrames { receipts, permit, .. }) = self.waiting.pop_front() else {
             return Ok(());
         };
-        match &settled {
+
+        match &result {
             Ok(()) => self.write(self.coded(receipts.frames), permit),
             Err(error) => {
-                let refusal = Refusal::NotCommitted(error.to_string()).to_string();
-                encode::error(self.version, &refusal, receipts.first.as_deref(), &[], &mut self.out);
+                let message = Refusal::NotCommitted(error.to_string()).to_string();
+                encode::error(self.version, &message, receipts.first.as_deref(), &[], &mut self.out);
             }
         }
-        settled
+        result
     }
 
     /// Dictionary-encodes `frames` if the client has sent encoded frames itself. Each frame contains NUL only as its
     /// terminator.
     fn coded(&self, frames: Vec<u8>) -> Vec<u8> {
-        let Some(mut code) = self.code.as_ref().map(|code| code.lock()).filter(|code| code.has_received())
-        else {
+        let Some(codec) = &self.code else { return frames };
+        let mut codec = codec.lock();
+        if !codec.has_received() {
             return frames;
-        };
-        let mut coded = Vec::new();
-        for frame in frames.trim_ascii_end().split_inclusive(|&byte| byte == 0) {
-            code.put(frame.trim_ascii_start(), &mut coded);
         }
-        coded
+
+        let mut encoded_frames = Vec::new();
+        for frame in frames.trim_ascii_end().split_inclusive(|&byte| byte == 0) {
+            codec.put(frame.trim_ascii_start(), &mut encoded_frames);
+        }
+        encoded_frames
     }
 
+    /// Appends `frames` to the next write.
     fn write(&mut self, frames: Vec<u8>, permit: Option<OwnedSemaphorePermit>) {
         if self.out.is_empty() {
             self.out = frames;
@@ -235,22 +273,18 @@ impl<W: Writer> SessionWriter<W> {
     /// Writes the frames that are ready. Returns `false` if the client has stopped reading.
     async fn flush(&mut self) -> bool {
         if self.heard && !self.out.is_empty() {
-            let written = write_all(&mut self.writer, &self.out, self.write_time).await;
-            match written {
+            let result = write_all(&mut self.writer, &self.out, self.write_time).await;
+            match result {
                 Some(Ok(())) => {
                     self.written_at = Instant::now();
-                    for delivery in self.done.drain(..) {
-                        if delivery.confirm().is_err() {
-                            // The spool is closed, and the process is about to exit.
-                            break;
-                        }
-                    }
+                    self.confirm_written_deliveries();
                 }
                 // The reader will also see the failure, after it has read the remaining data.
                 Some(Err(_)) => self.heard = false,
                 None => return false,
             }
         }
+
         self.out = Vec::new();
         self.out_permit = None;
         // Batches that were not written are released.
@@ -258,31 +292,47 @@ impl<W: Writer> SessionWriter<W> {
         true
     }
 
+    fn confirm_written_deliveries(&mut self) {
+        for delivery in self.done.drain(..) {
+            if delivery.confirm().is_err() {
+                // The spool is closed, and the process is about to exit.
+                break;
+            }
+        }
+    }
+
     /// Returns when the next heartbeat is due. It is sent after half the interval, to tolerate small delays.
     fn beat_due(&self) -> Option<Instant> {
-        self.beat.filter(|_| self.heard).map(|interval| self.written_at + interval / 2)
+        if !self.heard {
+            return None;
+        }
+
+        let delay = self.beat? / 2;
+        Some(self.written_at + delay)
     }
 }
 
 /// Waits until the commit of the oldest entry succeeds or fails, forever if there is no entry.
-async fn settled(foremost: Option<&WaitingFrames>) -> Result<(), CommitError> {
-    match foremost {
-        Some(waiting) => waiting.pending.settled().await,
+async fn settled(oldest: Option<&WaitingFrames>) -> Result<(), CommitError> {
+    match oldest {
+        Some(entry) => entry.pending.settled().await,
         None => pending().await,
     }
 }
 
-async fn until(due: Option<Instant>) {
-    match due {
-        Some(due) => sleep_until(due).await,
+/// Waits for `deadline`, forever if there is none.
+async fn until(deadline: Option<Instant>) {
+    match deadline {
+        Some(deadline) => sleep_until(deadline).await,
         None => pending().await,
     }
 }
 
-fn merge(permit: &mut Option<OwnedSemaphorePermit>, more: Option<OwnedSemaphorePermit>) {
-    match (permit.as_mut(), more) {
-        (Some(permit), Some(more)) => permit.merge(more),
-        (None, more) => *permit = more,
-        (Some(_), None) => {}
+/// Adds `permit` to `total`, so that both are released together.
+fn merge(total: &mut Option<OwnedSemaphorePermit>, permit: Option<OwnedSemaphorePermit>) {
+    let Some(permit) = permit else { return };
+    match total {
+        Some(total) => total.merge(permit),
+        None => *total = Some(permit),
     }
 }

@@ -21,11 +21,11 @@ pub(super) trait Writer {
     }
 }
 
-/// Writes and flushes `bytes`. Returns `None` if the client reads nothing for `limit`.
+/// Writes and flushes `bytes`. Returns `None` if the client reads nothing for `write_timeout`.
 pub(super) async fn write_all(
     writer: &mut impl Writer,
     mut bytes: &[u8],
-    limit: Duration,
+    write_timeout: Duration,
 ) -> Option<io::Result<()>> {
     loop {
         let write = async {
@@ -33,12 +33,18 @@ pub(super) async fn write_all(
             // TLS may hold back data until it is flushed.
             writer.stream().flush().await
         };
-        if let Ok(written) = timeout(limit, write).await {
-            return Some(written);
+        if let Ok(result) = timeout(write_timeout, write).await {
+            return Some(result);
         }
+
         // Check only the second half of the timeout, because the first bytes are sent even if the client is not
         // reading.
-        writer.socket().filter(|socket| has_sent_within(socket, limit / 2))?;
+        let progress_window = write_timeout / 2;
+        let is_making_progress =
+            writer.socket().is_some_and(|socket| has_sent_within(socket, progress_window));
+        if !is_making_progress {
+            return None;
+        }
     }
 }
 
@@ -91,20 +97,22 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_write_continues_while_it_makes_progress() {
         const PART_BYTES: usize = 100_000;
-        let limit = Duration::from_secs(600);
+        let write_timeout = Duration::from_secs(600);
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let mut client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
         let (server, _) = listener.accept().await.unwrap();
         SockRef::from(&server).set_send_buffer_size(PART_BYTES).unwrap();
         let (_reader, mut writer) = server.into_split();
+
         let reads = async {
             for _ in 0..20 {
-                tokio::time::sleep(limit / 4).await;
+                tokio::time::sleep(write_timeout / 4).await;
                 client.read_exact(&mut vec![0; PART_BYTES]).await.unwrap();
             }
         };
-        let writes =
-            async { write_all(&mut writer, &vec![0; 20 * PART_BYTES], limit).await.unwrap().unwrap() };
+        let writes = async {
+            write_all(&mut writer, &vec![0; 20 * PART_BYTES], write_timeout).await.unwrap().unwrap()
+        };
         tokio::join!(reads, writes);
     }
 }

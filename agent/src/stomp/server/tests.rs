@@ -34,13 +34,20 @@ pub(crate) async fn serve_one(
     clock: Clock,
 ) {
     let limits = SessionLimits::default();
-    let [budget, subscriber_places] = [limits.shared_bytes, limits.subscribers].map(Budget::new);
-    let clients = everybody().clients;
-    let common =
-        Common { limits, budget, subscriber_places, backend, clients, clock, stop: CancellationToken::new() };
+    let context = Common {
+        limits,
+        budget: Budget::new(limits.shared_bytes),
+        subscriber_places: Budget::new(limits.subscribers),
+        backend,
+        clients: everybody().clients,
+        clock,
+        stop: CancellationToken::new(),
+    };
+
     let peer = SocketAddr::from(([127, 0, 0, 1], 1));
     let client = ClientIdentity { address: peer.ip(), names: Vec::new(), permit: None };
-    run_session(tokio::io::split(stream), peer, client, Arc::new(common), 1).await;
+    let (reader, writer) = tokio::io::split(stream);
+    run_session(reader, writer, peer, client, Arc::new(context), 1).await;
 }
 
 fn settings() -> Settings {
@@ -94,20 +101,21 @@ async fn with_guests<F: Future<Output = ()>>(
     with_server_that(settings, access, CancellationToken::new(), true, test).await;
 }
 
+/// Like `with_server`, but unless `seals_at_once` is set, batches are sealed only after `start_sealing` is cancelled.
 async fn with_server_that_seals<F: Future<Output = ()>>(
     settings: Settings,
-    sealing: CancellationToken,
-    at_once: bool,
+    start_sealing: CancellationToken,
+    seals_at_once: bool,
     test: impl FnOnce(Rig) -> F,
 ) {
-    with_server_that(settings, everybody(), sealing, at_once, test).await;
+    with_server_that(settings, everybody(), start_sealing, seals_at_once, test).await;
 }
 
 async fn with_server_that<F: Future<Output = ()>>(
     settings: Settings,
     access: AccessControl,
-    sealing: CancellationToken,
-    at_once: bool,
+    start_sealing: CancellationToken,
+    seals_at_once: bool,
     test: impl FnOnce(Rig) -> F,
 ) {
     let dir = Arc::new(tempfile::tempdir().unwrap());
@@ -120,11 +128,15 @@ async fn with_server_that<F: Future<Output = ()>>(
     let metrics = Arc::new(Metrics::new().unwrap());
     let (spool, worker) = SpoolHandle::new(spool, Arc::clone(&metrics), Clock::system());
     let observer = metrics.link_observer("eu", "agent");
-    let (first, longest) = (Duration::from_millis(1), Duration::from_millis(50));
-    let rest = BackoffPolicy { first, longest, ..SUBSCRIBER_BACKOFF };
-    let subscribers = Subscribers::new(spool.clone(), LinkIndex::FIRST, rest, observer, Clock::system());
+    let backoff = BackoffPolicy {
+        first: Duration::from_millis(1),
+        longest: Duration::from_millis(50),
+        ..SUBSCRIBER_BACKOFF
+    };
+    let subscribers = Subscribers::new(spool.clone(), LinkIndex::FIRST, backoff, observer, Clock::system());
     // The thread ends, with or without an error, once every `SpoolHandle` is dropped.
     std::thread::spawn(|| worker.run());
+
     let intake = Intake::new(Router::to_one_link(), spool.clone(), metrics, Clock::system(), None);
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let stop = CancellationToken::new();
@@ -140,26 +152,28 @@ async fn with_server_that<F: Future<Output = ()>>(
         stop: stop.clone(),
         _dir: dir,
     };
-    let sealed = async {
-        if !at_once {
-            sealing.cancelled().await;
+
+    let seal_batches = async {
+        if !seals_at_once {
+            start_sealing.cancelled().await;
         }
         intake.keep_sealing(CancellationToken::new()).await;
     };
     let backend = rig.backend.subscribe();
-    let served = async {
+    let server_and_test =
+        async { tokio::join!(serve(listener, backend, clients, Clock::system(), stop.clone()), test(rig)) };
+    let all_tasks = async {
         tokio::select! {
-            ((), ()) = async { tokio::join!(serve(listener, backend, clients, Clock::system(), stop.clone()), test(rig)) } => {}
-            () = sealed => {}
+            ((), ()) = server_and_test => {}
+            () = seal_batches => {}
         }
     };
-    timeout(2 * TIME_LIMIT, served).await.expect("the server did not stop");
+    timeout(2 * TIME_LIMIT, all_tasks).await.expect("the server did not stop");
 }
 
 impl Rig {
     async fn connect(&self) -> Client {
-        let mut client =
-            Client { stream: TcpStream::connect(self.address).await.unwrap(), heard: String::new() };
+        let mut client = Client::connect_tcp(self.address).await;
         client.say(CONNECT).await;
         client.hears("CONNECTED\n").await;
         client.hears("\n\n\0\n").await;
@@ -170,19 +184,26 @@ impl Rig {
         self.spool.report().await.unwrap()
     }
 
+    /// Leases batches from the link's backlog.
+    async fn lease_backlog(&self) -> Vec<spool::LeasedBatch> {
+        let lease =
+            |spool: &mut Spool| spool.lease(LinkIndex::FIRST, forwarder::Lane::Backlog, 1 << 20).unwrap();
+        self.spool.inspect(lease).await.unwrap()
+    }
+
     /// Waits until the spool has accepted this many lines.
     async fn has_accepted(&self, lines: i64) {
-        let accepted = async {
+        let poll_report = async {
             while self.report().await.accepted.lines != lines {
                 tokio::task::yield_now().await;
             }
         };
-        timeout(TIME_LIMIT, accepted).await.unwrap_or_else(|_| panic!("{lines} lines never came"));
+        timeout(TIME_LIMIT, poll_report).await.unwrap_or_else(|_| panic!("{lines} lines never came"));
     }
 
     /// Fills the spool up to its limit.
     async fn fill(&self) {
-        let from = Sender { input: Input::Stomp, peer: "test".into() };
+        let sender = Sender { input: Input::Stomp, peer: "test".into() };
         let mut random = 1_u64;
         while !self.intake.full().all() {
             let mut lines = String::new();
@@ -190,10 +211,11 @@ impl Rig {
                 random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
                 lines += &format!("noise.m{random:x} {random} 1600000000\n");
             }
-            let mut checked = line::Checked::default();
-            line::check(lines.as_bytes(), 0, &mut checked);
+
+            let mut validated_lines = line::Checked::default();
+            line::check(lines.as_bytes(), 0, &mut validated_lines);
             self.intake
-                .accept_whole(&from, &settings().destinations, &mut [checked], Vec::new())
+                .accept_whole(&sender, &settings().destinations, &mut [validated_lines], Vec::new())
                 .await
                 .committed()
                 .await
@@ -204,18 +226,18 @@ impl Rig {
 
     /// Empties the spool.
     async fn drain(&self) {
-        let drained = self.spool.inspect(|spool| {
-            while let Some(leased) =
+        let deliver_all = self.spool.inspect(|spool| {
+            while let Some(batch) =
                 spool.lease(LinkIndex::FIRST, forwarder::Lane::Backlog, 1 << 20).unwrap().into_iter().next()
             {
                 spool
                     .transact(|writer| {
-                        writer.settle(LinkIndex::FIRST, leased.first..=leased.last, &Verdict::Delivered)
+                        writer.settle(LinkIndex::FIRST, batch.first..=batch.last, &Verdict::Delivered)
                     })
                     .unwrap();
             }
         });
-        drained.await.unwrap();
+        deliver_all.await.unwrap();
         self.intake.room(DEFAULT_QUEUE).await;
     }
 
@@ -231,6 +253,12 @@ struct Client {
 }
 
 impl Client {
+    /// Opens a TCP connection without sending CONNECT.
+    async fn connect_tcp(address: SocketAddr) -> Self {
+        let stream = TcpStream::connect(address).await.unwrap();
+        Self { stream, heard: String::new() }
+    }
+
     async fn say(&mut self, frames: &str) {
         self.stream.write_all(frames.as_bytes()).await.unwrap();
     }
@@ -241,21 +269,22 @@ impl Client {
         let caller = std::panic::Location::caller();
         async move {
             loop {
-                if let Some(at) = self.heard.find(expected) {
-                    let before = self.heard[..at].to_owned();
-                    self.heard.drain(..at + expected.len());
-                    return before;
+                if let Some(index) = self.heard.find(expected) {
+                    let earlier_text = self.heard[..index].to_owned();
+                    self.heard.drain(..index + expected.len());
+                    return earlier_text;
                 }
-                let more = self.read().await;
-                assert!(more, "{caller}: closed before {expected:?}, after {:?}", self.heard);
+
+                let is_open = self.read().await;
+                assert!(is_open, "{caller}: closed before {expected:?}, after {:?}", self.heard);
             }
         }
     }
 
     /// Waits for the receipt `id`. Earlier frames, such as a MESSAGE, remain available to read.
     async fn is_told(&mut self, id: &str) {
-        let before = self.hears(&receipt(id)).await;
-        self.heard.insert_str(0, &before);
+        let earlier_text = self.hears(&receipt(id)).await;
+        self.heard.insert_str(0, &earlier_text);
     }
 
     /// Does a round trip that needs no disk access, and returns the text received before the response.
@@ -270,12 +299,13 @@ impl Client {
         std::mem::take(&mut self.heard)
     }
 
+    /// Reads once. Returns `false` if the server has closed the connection.
     async fn read(&mut self) -> bool {
         let mut bytes = vec![0; 1 << 16];
-        let read = timeout(TIME_LIMIT, self.stream.read(&mut bytes)).await;
-        let read = read.unwrap_or_else(|_| panic!("nothing comes after {:?}", self.heard)).unwrap();
-        self.heard += &String::from_utf8_lossy(&bytes[..read]);
-        read > 0
+        let result = timeout(TIME_LIMIT, self.stream.read(&mut bytes)).await;
+        let bytes_read = result.unwrap_or_else(|_| panic!("nothing comes after {:?}", self.heard)).unwrap();
+        self.heard += &String::from_utf8_lossy(&bytes[..bytes_read]);
+        bytes_read > 0
     }
 }
 
@@ -292,7 +322,7 @@ fn receipt_refusing(id: impl std::fmt::Display, lines: u64) -> String {
 }
 
 /// The whole text of an ERROR's body.
-fn error_text(heard: &str) -> &str {
-    let error = &heard[heard.find("ERROR\n").unwrap_or_else(|| panic!("no ERROR in {heard:?}"))..];
-    error.split("\n\n").nth(1).unwrap()
+fn error_text(response: &str) -> &str {
+    let start = response.find("ERROR\n").unwrap_or_else(|| panic!("no ERROR in {response:?}"));
+    response[start..].split("\n\n").nth(1).unwrap()
 }

@@ -12,7 +12,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::{ReaderEnd, SessionReader};
 use crate::stomp::decode::Decoded;
-use crate::stomp::dispatcher::Dispatched;
+use crate::stomp::dispatcher::{Dispatched, Dispatcher};
 use crate::stomp::frame::Command;
 use crate::stomp::reader::Reader;
 use crate::stomp::refusal::Refusal;
@@ -62,68 +62,57 @@ impl<R: Reader> SessionReader<R> {
             // Boxed to keep idle sessions small, since there may be thousands.
             return Box::pin(self.wait_for_room(queue)).await;
         }
-        let began = Instant::now();
-        if must_end && began >= *self.stop_due.get_or_insert(began + STOP_READING) {
-            return Err(self.final_refusal().into());
+
+        let started_at = Instant::now();
+        if must_end {
+            let stop_deadline = *self.stop_due.get_or_insert(started_at + STOP_READING);
+            if started_at >= stop_deadline {
+                return Err(self.final_refusal().into());
+            }
         }
-        let due = self.next_due(began);
-        if let Some((at, Due::Refuse(refusal))) = &due
-            && *at <= began
+        let next_timeout = self.next_due(started_at);
+        if let Some((deadline, Due::Refuse(error))) = &next_timeout
+            && *deadline <= started_at
         {
-            return Err(refusal.clone().into());
+            return Err(error.clone().into());
         }
+
         let mid_frame = self.decoder.is_mid_frame();
-        let (buffer, reader, dispatcher) = (self.buffer.ready()?, &mut self.reader, &mut self.dispatcher);
+        let buffer = self.buffer.ready()?;
         // Alternate the priority, so that a client that sends continuously still gets its messages. The random order of
         // `select!` would make the simulation nondeterministic.
         self.reads_first = !self.reads_first;
-        let reads_first = self.reads_first;
-        let either = async move {
-            if reads_first {
-                tokio::select! {
-                    biased;
-                    read = reader.read_buf(buffer) => Waited::Read(read),
-                    dispatched = dispatcher.next() => Waited::Dispatched(dispatched),
-                }
-            } else {
-                tokio::select! {
-                    biased;
-                    dispatched = dispatcher.next() => Waited::Dispatched(dispatched),
-                    read = reader.read_buf(buffer) => Waited::Read(read),
-                }
-            }
-        };
-        let waited = tokio::select! {
+        let input = wait_for_input(&mut self.reader, buffer, &mut self.dispatcher, self.reads_first);
+        let outcome = tokio::select! {
             biased;
-            either = either => either,
+            outcome = input => outcome,
             () = ended_and_quiet(must_end, &self.common.stop) => return Err(self.final_refusal().into()),
             Ok(()) = self.next_backend.changed(), if !must_end => return Ok(Event::Reloaded),
-            due = overdue(due) => Waited::Due(due),
+            action = overdue(next_timeout) => Waited::Due(action),
         };
-        self.timeouts.waited(began.elapsed(), mid_frame);
-        let read = match waited {
-            Waited::Read(read) => read,
+        self.timeouts.waited(started_at.elapsed(), mid_frame);
+
+        let bytes_read = match outcome {
+            Waited::Read(Ok(0)) => return Err(Unread::Ended(ReaderEnd::Left { mid_frame })),
+            Waited::Read(Ok(bytes_read)) => bytes_read,
+            Waited::Read(Err(error)) => return Err(Unread::Ended(ReaderEnd::Broken(error))),
             // Outgoing data does not prove that the client is alive, so the heartbeat timeout keeps running.
-            Waited::Dispatched(dispatched) => return Ok(Event::Dispatched(dispatched)),
+            Waited::Dispatched(item) => return Ok(Event::Dispatched(item)),
             Waited::Due(Due::GiveRoomBack) => return Ok(Event::Idle),
-            Waited::Due(Due::Refuse(refusal)) => return Err(refusal.into()),
+            Waited::Due(Due::Refuse(error)) => return Err(error.into()),
         };
-        match read.map_err(|error| Unread::Ended(ReaderEnd::Broken(error)))? {
-            0 => return Err(Unread::Ended(ReaderEnd::Left { mid_frame })),
-            read => {
-                self.timeouts.heard(read);
-                self.buffer.filled(read);
-                self.turn.processed(read).await;
-            }
-        }
+
+        self.timeouts.heard(bytes_read);
+        self.buffer.filled(bytes_read);
+        self.turn.processed(bytes_read).await;
         Ok(Event::Read)
     }
 
     /// Whether the server is shutting down, or a drain has started and the client is not a subscriber.
     pub(super) fn must_end(&self) -> bool {
-        let drain_begins =
+        let has_drain_started =
             self.next_backend.borrow().settings.is_draining && !self.backend.settings.is_draining;
-        self.common.stop.is_cancelled() || drain_begins && !self.dispatcher.has_started()
+        self.common.stop.is_cancelled() || (has_drain_started && !self.dispatcher.has_started())
     }
 
     /// The error for a session closed by a shutdown or a drain.
@@ -136,65 +125,87 @@ impl<R: Reader> SessionReader<R> {
     /// free its connection slot. During a drain the wait fails, because no more metrics will be accepted.
     async fn wait_for_room(&mut self, queue: usize) -> Result<Event, Unread> {
         let must_end = self.must_end();
-        let refusal = loop {
+        let error = loop {
             if self.backend.settings.is_draining {
                 self.lose_unread(DropReason::Drained).await;
                 return Err(Refusal::Drained.into());
             }
+
+            let destination = &self.backend.settings.destinations[queue];
             tokio::select! {
                 biased;
-                () = self.backend.intake.room(&self.backend.settings.destinations[queue]) => return Ok(Event::Read),
+                () = self.backend.intake.room(destination) => return Ok(Event::Read),
                 () = ended(must_end, &self.common.stop) => break self.final_refusal(),
                 Ok(()) = self.next_backend.changed() => return Ok(Event::Reloaded),
                 // This batch was already dispatched when the last subscription closed. Dropping it releases the lease.
-                nobodys = self.dispatcher.next() => drop(nobodys),
+                orphaned_item = self.dispatcher.next() => drop(orphaned_item),
                 () = self.reader.left() => break Refusal::SpoolFull,
             }
         };
+
         self.lose_unread(DropReason::SpoolFull).await;
-        Err(refusal.into())
+        Err(error.into())
     }
 
     /// Counts the lines in all unprocessed SENDs that requested no receipt as lost. The session is closing, and the
     /// producer will not resend them.
     async fn lose_unread(&mut self, reason: DropReason) {
-        let until = Instant::now() + STOP_READING;
-        let (version, mut lines) = (self.session.version(), 0);
+        let deadline = Instant::now() + STOP_READING;
+        let mut lost_lines = 0;
         loop {
-            let mut used = 0;
-            while let Ok(Decoded::Frame(frame, bytes)) =
-                self.decoder.decode(version, &self.buffer.unread()[used..])
-            {
-                if frame.command == Command::Send && frame.header("receipt").is_none() {
-                    lines += frame.body.split(|&byte| byte == b'\n').filter(|line| !line.is_empty()).count();
-                }
-                used += bytes;
-            }
-            self.buffer.consume(used);
+            lost_lines += self.discard_buffered_frames();
+
             let Ok(buffer) = self.buffer.ready() else { break };
             match timeout(STOP_QUIET, self.reader.read_buf(buffer)).await {
-                Ok(Ok(read @ 1..)) if Instant::now() < until => self.buffer.filled(read),
+                Ok(Ok(bytes_read @ 1..)) if Instant::now() < deadline => self.buffer.filled(bytes_read),
                 _ => break,
             }
         }
-        if lines > 0 {
-            let lines = u32::try_from(lines).unwrap_or(u32::MAX);
-            self.backend.intake.lose(reason, lines);
+
+        if lost_lines > 0 {
+            let lost_lines = u32::try_from(lost_lines).unwrap_or(u32::MAX);
+            self.backend.intake.lose(reason, lost_lines);
         }
+    }
+
+    /// Discards the complete frames in the read buffer. Returns the number of lines in SENDs that requested no receipt.
+    fn discard_buffered_frames(&mut self) -> usize {
+        let version = self.session.version();
+        let mut lost_lines = 0;
+        let mut consumed_bytes = 0;
+        while let Ok(Decoded::Frame(frame, frame_bytes)) =
+            self.decoder.decode(version, &self.buffer.unread()[consumed_bytes..])
+        {
+            if frame.command == Command::Send && frame.header("receipt").is_none() {
+                lost_lines += frame.body.split(|&byte| byte == b'\n').filter(|line| !line.is_empty()).count();
+            }
+            consumed_bytes += frame_bytes;
+        }
+
+        self.buffer.consume(consumed_bytes);
+        lost_lines
     }
 
     /// Returns the next deadline and its action: a timeout error, or freeing idle memory.
     fn next_due(&self, now: Instant) -> Option<(Instant, Due)> {
-        let connect_time = self.common.limits.connect_time;
-        let connect =
-            (!self.session.is_connected()).then_some((self.connect_due, Refusal::ConnectTime(connect_time)));
-        let silent =
-            self.timeouts.left(self.decoder.is_mid_frame()).map(|(left, refusal)| (now + left, refusal));
-        let refusals = [connect, silent, self.session.next_due()].into_iter().flatten();
-        let is_roomy = self.buffer.is_roomy() || self.session.gathered.is_roomy();
-        let idle =
-            is_roomy.then(|| (now + ROOM_KEPT_FOR.saturating_sub(self.timeouts.silent()), Due::GiveRoomBack));
-        refusals.map(|(at, refusal)| (at, Due::Refuse(refusal))).chain(idle).min_by_key(|(at, _)| *at)
+        let mut earliest = None;
+
+        if !self.session.is_connected() {
+            let error = Refusal::ConnectTime(self.common.limits.connect_time);
+            keep_earliest(&mut earliest, self.connect_due, Due::Refuse(error));
+        }
+        if let Some((time_left, error)) = self.timeouts.left(self.decoder.is_mid_frame()) {
+            keep_earliest(&mut earliest, now + time_left, Due::Refuse(error));
+        }
+        if let Some((deadline, error)) = self.session.next_due() {
+            keep_earliest(&mut earliest, deadline, Due::Refuse(error));
+        }
+        if self.buffer.is_roomy() || self.session.gathered.is_roomy() {
+            let time_left = ROOM_KEPT_FOR.saturating_sub(self.timeouts.silent());
+            keep_earliest(&mut earliest, now + time_left, Due::GiveRoomBack);
+        }
+
+        earliest
     }
 }
 
@@ -206,8 +217,37 @@ pub(super) enum Unread {
 }
 
 impl From<Refusal> for Unread {
-    fn from(refusal: Refusal) -> Self {
-        Self::Refused(refusal)
+    fn from(error: Refusal) -> Self {
+        Self::Refused(error)
+    }
+}
+
+/// Replaces `earliest` if it is unset or later than `deadline`.
+fn keep_earliest(earliest: &mut Option<(Instant, Due)>, deadline: Instant, action: Due) {
+    if earliest.as_ref().is_none_or(|(earliest_deadline, _)| deadline < *earliest_deadline) {
+        *earliest = Some((deadline, action));
+    }
+}
+
+/// Waits for data from the client or for a dispatched item. `prefers_reading` decides if both are ready. Cancel-safe.
+async fn wait_for_input(
+    reader: &mut impl Reader,
+    buffer: &mut Vec<u8>,
+    dispatcher: &mut Dispatcher,
+    prefers_reading: bool,
+) -> Waited {
+    if prefers_reading {
+        tokio::select! {
+            biased;
+            result = reader.read_buf(buffer) => Waited::Read(result),
+            item = dispatcher.next() => Waited::Dispatched(item),
+        }
+    } else {
+        tokio::select! {
+            biased;
+            item = dispatcher.next() => Waited::Dispatched(item),
+            result = reader.read_buf(buffer) => Waited::Read(result),
+        }
     }
 }
 
@@ -218,18 +258,18 @@ async fn ended(must_end: bool, stop: &CancellationToken) {
     }
 }
 
-/// Like `ended`, then waits for the quiet period.
+/// Waits for `stop` unless `must_end` is set, and then for the quiet period.
 async fn ended_and_quiet(must_end: bool, stop: &CancellationToken) {
     ended(must_end, stop).await;
     Box::pin(sleep(STOP_QUIET)).await;
 }
 
 /// Waits for the deadline, forever if there is none.
-async fn overdue(due: Option<(Instant, Due)>) -> Due {
-    match due {
-        Some((at, due)) => {
-            sleep_until(at).await;
-            due
+async fn overdue(next_timeout: Option<(Instant, Due)>) -> Due {
+    match next_timeout {
+        Some((deadline, action)) => {
+            sleep_until(deadline).await;
+            action
         }
         None => pending().await,
     }

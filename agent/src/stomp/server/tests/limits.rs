@@ -9,9 +9,11 @@ async fn a_body_of_the_largest_size_is_accepted_and_one_more_byte_is_not() {
         let mut client = rig.connect().await;
         let body = format!("{}\n", "a 1 1700000002\n".repeat(300_000 / 15 - 1) + "a 1 1700000002");
         assert_eq!(body.len(), 300_000);
+
         client.say(&send(1, &body)).await;
         client.hears(&receipt(1)).await;
         assert_eq!(rig.report().await.accepted.lines, 20_000);
+
         client.say(&send(2, &(body + "\n"))).await;
         assert!(error_text(&client.hears_the_end().await).contains("longer than 300000 bytes"));
         rig.stop();
@@ -24,17 +26,20 @@ async fn a_body_of_the_largest_size_is_accepted_and_one_more_byte_is_not() {
 async fn many_large_frames_share_a_bounded_memory() {
     let limits = SessionLimits { body_bytes: 600_000, shared_bytes: 1_000_000, ..SessionLimits::default() };
     with_server(with_limits(limits), async |rig: Rig| {
-        let (mut one, mut other) = (rig.connect().await, rig.connect().await);
+        let mut one = rig.connect().await;
+        let mut other = rig.connect().await;
         let frame = send(1, &"a 1 1700000002\n".repeat(40_000));
-        let unfinished = &frame[..frame.len() - 10];
-        tokio::join!(one.say(unfinished), other.say(unfinished));
-        let (heard, taken) = tokio::select! {
-            heard = one.hears_the_end() => (heard, &mut other),
-            heard = other.hears_the_end() => (heard, &mut one),
+        let partial_frame = &frame[..frame.len() - 10];
+
+        tokio::join!(one.say(partial_frame), other.say(partial_frame));
+        let (response, survivor) = tokio::select! {
+            response = one.hears_the_end() => (response, &mut other),
+            response = other.hears_the_end() => (response, &mut one),
         };
-        assert!(error_text(&heard).contains("the memory for large frames and transactions"), "{heard}");
-        taken.say(&frame[frame.len() - 10..]).await;
-        assert_eq!(taken.hears(&receipt(1)).await, "");
+        assert!(error_text(&response).contains("the memory for large frames and transactions"), "{response}");
+
+        survivor.say(&frame[frame.len() - 10..]).await;
+        assert_eq!(survivor.hears(&receipt(1)).await, "");
         rig.stop();
     })
     .await;
@@ -44,11 +49,13 @@ async fn many_large_frames_share_a_bounded_memory() {
 #[tokio::test]
 async fn large_frames_are_rejected_before_login() {
     with_server(settings(), async |rig: Rig| {
-        let mut client =
-            Client { stream: TcpStream::connect(rig.address).await.unwrap(), heard: String::new() };
+        let mut client = Client::connect_tcp(rig.address).await;
         client.say("CONNECT\naccept-version:1.2\ncontent-length:1000000\n\n").await;
-        let heard = client.hears_the_end().await;
-        assert!(error_text(&heard).contains("the first frame must be CONNECT, which has no body"), "{heard}");
+        let response = client.hears_the_end().await;
+        assert!(
+            error_text(&response).contains("the first frame must be CONNECT, which has no body"),
+            "{response}"
+        );
         rig.stop();
     })
     .await;
@@ -58,8 +65,7 @@ async fn large_frames_are_rejected_before_login() {
 async fn the_time_to_connect_is_limited() {
     let limits = SessionLimits { connect_time: Duration::from_millis(50), ..SessionLimits::default() };
     with_server(with_limits(limits), async |rig: Rig| {
-        let mut client =
-            Client { stream: TcpStream::connect(rig.address).await.unwrap(), heard: String::new() };
+        let mut client = Client::connect_tcp(rig.address).await;
         client.say("\n\nCONN").await;
         assert!(error_text(&client.hears_the_end().await).contains("no CONNECT within 50ms"));
         rig.stop();
@@ -74,14 +80,16 @@ async fn the_time_of_a_frame_is_limited() {
     with_server(with_limits(limits), async |rig: Rig| {
         let mut idle = rig.connect().await;
         let mut slow = rig.connect().await;
+
         slow.say("SEND\n").await;
         while slow.stream.write_all(b"a:b\n").await.is_ok() {
-            if let Ok(read) = timeout(Duration::from_millis(10), slow.read()).await {
-                assert!(read);
+            if let Ok(is_open) = timeout(Duration::from_millis(10), slow.read()).await {
+                assert!(is_open);
                 break;
             }
         }
         assert!(error_text(&slow.hears_the_end().await).contains("a frame took more than 0.06 s"));
+
         idle.say(&send(1, "a 1 1700000002")).await;
         idle.hears(&receipt(1)).await;
         rig.stop();
@@ -92,22 +100,23 @@ async fn the_time_of_a_frame_is_limited() {
 /// STOMP 1.2, "Heart-beating".
 #[tokio::test]
 async fn the_server_sends_heartbeats_and_notices_missing_ones() {
-    let beats = Settings {
+    let heartbeat_settings = Settings {
         beats_offered: Duration::from_millis(20),
         beats_wished: Duration::from_secs(2),
         ..settings()
     };
-    with_server(beats, async |rig: Rig| {
-        let mut client =
-            Client { stream: TcpStream::connect(rig.address).await.unwrap(), heard: String::new() };
+    with_server(heartbeat_settings, async |rig: Rig| {
+        let mut client = Client::connect_tcp(rig.address).await;
         client.say("CONNECT\naccept-version:1.2\nheart-beat:10,10\n\n\0").await;
         client.hears("\n\n\0\n").await;
+
         for _ in 0..10 {
             client.say("\n").await;
             client.hears("\n").await;
         }
-        let heard = client.hears_the_end().await;
-        assert!(error_text(&heard).contains("no data or heartbeat received for 5 s"), "{heard}");
+
+        let response = client.hears_the_end().await;
+        assert!(error_text(&response).contains("no data or heartbeat received for 5 s"), "{response}");
         rig.stop();
     })
     .await;
@@ -116,21 +125,22 @@ async fn the_server_sends_heartbeats_and_notices_missing_ones() {
 #[tokio::test]
 async fn a_connection_over_the_limit_gets_an_error() {
     with_guests(settings(), at_most(2), async |rig: Rig| {
-        let (mut first, _second) = (rig.connect().await, rig.connect().await);
-        let mut third =
-            Client { stream: TcpStream::connect(rig.address).await.unwrap(), heard: String::new() };
+        let mut first = rig.connect().await;
+        let _second = rig.connect().await;
+
+        let mut third = Client::connect_tcp(rig.address).await;
         third.say(CONNECT).await;
         assert!(
             error_text(&third.hears_the_end().await).contains("the connection limit of 2 has been reached")
         );
+
         first.say("DISCONNECT\n\n\0").await;
         first.hears_the_end().await;
         drop(first);
         // The slot is freed once the server notices the disconnect.
-        let again = async {
+        let reconnect = async {
             loop {
-                let mut client =
-                    Client { stream: TcpStream::connect(rig.address).await.unwrap(), heard: String::new() };
+                let mut client = Client::connect_tcp(rig.address).await;
                 client.say(CONNECT).await;
                 client.read().await;
                 if client.heard.starts_with("CONNECTED") {
@@ -138,7 +148,7 @@ async fn a_connection_over_the_limit_gets_an_error() {
                 }
             }
         };
-        timeout(TIME_LIMIT, again).await.expect("the closed connection still counts");
+        timeout(TIME_LIMIT, reconnect).await.expect("the closed connection still counts");
         rig.stop();
     })
     .await;
@@ -152,24 +162,31 @@ async fn a_client_that_keeps_connecting_does_not_block_others() {
     let access = AccessControl { users: Users::everybody(), clients };
     with_guests(settings(), access, async |rig: Rig| {
         let _first = rig.connect().await;
-        let mut more = Vec::new();
+        let mut excess_streams = Vec::new();
         for _ in 0..2 * TURNED_AWAY_MAX {
             // The server may reset the connection before the client knows that it is open.
-            more.extend(TcpStream::connect(rig.address).await);
+            if let Ok(stream) = TcpStream::connect(rig.address).await {
+                excess_streams.push(stream);
+            }
         }
+
         let socket = tokio::net::TcpSocket::new_v4().unwrap();
         socket.bind("127.0.0.9:0".parse().unwrap()).unwrap();
         let mut other = Client { stream: socket.connect(rig.address).await.unwrap(), heard: String::new() };
         other.say(CONNECT).await;
         other.hears("CONNECTED\n").await;
-        let mut told = 0;
-        for stream in &mut more {
-            let mut heard = Vec::new();
-            let reading =
-                timeout(TIME_LIMIT, stream.read_to_end(&mut heard)).await.expect("the connection stays open");
-            told += usize::from(reading.is_ok_and(|read| read > 0));
+
+        let mut error_count = 0;
+        for stream in &mut excess_streams {
+            let mut response = Vec::new();
+            let result = timeout(TIME_LIMIT, stream.read_to_end(&mut response))
+                .await
+                .expect("the connection stays open");
+            if result.is_ok_and(|bytes_read| bytes_read > 0) {
+                error_count += 1;
+            }
         }
-        assert!(told > 0 && told < 2 * TURNED_AWAY_MAX, "{told}");
+        assert!(error_count > 0 && error_count < 2 * TURNED_AWAY_MAX, "{error_count}");
         rig.stop();
     })
     .await;
@@ -179,26 +196,28 @@ async fn a_client_that_keeps_connecting_does_not_block_others() {
 /// producer's timeouts are paused, and the server continues to send heartbeats.
 #[tokio::test]
 async fn a_full_spool_applies_backpressure_to_producers() {
-    let beats = Settings {
+    let heartbeat_settings = Settings {
         beats_offered: Duration::from_millis(10),
         beats_wished: Duration::from_millis(10),
         ..settings()
     };
-    with_server(beats, async |rig: Rig| {
+    with_server(heartbeat_settings, async |rig: Rig| {
         rig.fill().await;
-        let mut client =
-            Client { stream: TcpStream::connect(rig.address).await.unwrap(), heard: String::new() };
+        let mut client = Client::connect_tcp(rig.address).await;
         client.say("CONNECT\naccept-version:1.2\nheart-beat:10,10\n\n\0").await;
-        let sent = send(1, "a 1 1700000002");
-        client.say(&sent[..sent.len() - 5]).await;
+
+        let frame = send(1, "a 1 1700000002");
+        client.say(&frame[..frame.len() - 5]).await;
         client.hears("\n\n\0\n").await;
         for _ in 0..20 {
             assert_eq!(client.hears("\n").await, "", "the server does not close a client without heartbeats");
         }
-        client.say(&sent[sent.len() - 5..]).await;
+
+        client.say(&frame[frame.len() - 5..]).await;
         for _ in 0..20 {
             assert_eq!(client.hears("\n").await, "", "only heartbeats arrive, no RECEIPT and no ERROR");
         }
+
         rig.drain().await;
         client.hears(&receipt(1)).await;
         rig.stop();
@@ -215,6 +234,7 @@ async fn a_full_spool_does_not_keep_clients_that_have_disconnected() {
         client.say(&send(1, "a 1 1700000002").repeat(1000)).await;
         client.stream.shutdown().await.unwrap();
         assert!(error_text(&client.hears_the_end().await).contains("the spool is full"));
+
         let mut idle = rig.connect().await;
         idle.stream.shutdown().await.unwrap();
         assert_eq!(idle.hears_the_end().await, "");
@@ -239,11 +259,13 @@ async fn a_full_spool_rejects_sends_in_a_transaction() {
         let mut client = rig.connect().await;
         client.say("BEGIN\ntransaction:t\nreceipt:1\n\n\0").await;
         client.hears(&receipt(1)).await;
+
         rig.fill().await;
         client.say("SEND\ndestination:/queue/graphite\ntransaction:t\nreceipt:2\n\na 1 1700000002\n\0").await;
-        let heard = client.hears_the_end().await;
-        assert!(heard.contains("\nreceipt-id:2\n"), "{heard}");
-        assert!(error_text(&heard).contains("the spool is full"), "{heard}");
+
+        let response = client.hears_the_end().await;
+        assert!(response.contains("\nreceipt-id:2\n"), "{response}");
+        assert!(error_text(&response).contains("the spool is full"), "{response}");
         rig.stop();
     })
     .await;
@@ -260,6 +282,7 @@ async fn a_client_that_does_not_read_is_disconnected() {
     with_server(with_limits(limits), async |rig: Rig| {
         let mut client = rig.connect().await;
         let frames = send("x".repeat(1000), "a 1 1700000002").repeat(1000);
+
         let writing = async { while client.stream.write_all(frames.as_bytes()).await.is_ok() {} };
         timeout(TIME_LIMIT, writing).await.expect("the client is never disconnected");
         rig.stop();
@@ -278,7 +301,7 @@ async fn a_session_with_many_receipts_outstanding_is_not_read() {
             intake: rig.intake.clone(),
             subscribers: Arc::new([]),
         }));
-        let common = Arc::new(Common {
+        let context = Arc::new(Common {
             limits,
             budget: Budget::new(0),
             subscriber_places: Budget::new(0),
@@ -287,13 +310,15 @@ async fn a_session_with_many_receipts_outstanding_is_not_read() {
             clock: Clock::system(),
             stop: CancellationToken::new(),
         });
+
         let client = ClientIdentity { address: [127, 0, 0, 1].into(), names: Vec::new(), permit: None };
         let frames = CONNECT.to_owned() + &send("x".repeat(1000), "a 1 1700000002").repeat(1000);
         let mut session_reader =
-            SessionReader::new(frames.as_bytes(), common, client, 1, oneshot::channel().0);
-        let (orders, _nobody_writes) = mpsc::channel(1000);
-        let ended = timeout(Duration::from_millis(200), session_reader.run(orders)).await;
-        assert!(ended.is_err(), "{ended:?}");
+            SessionReader::new(frames.as_bytes(), context, client, 1, oneshot::channel().0);
+        let (commands, _command_queue) = mpsc::channel(1000);
+
+        let result = timeout(Duration::from_millis(200), session_reader.run(commands)).await;
+        assert!(result.is_err(), "{result:?}");
         assert!(session_reader.into_reader().0.len() > 800_000);
         rig.stop();
     })

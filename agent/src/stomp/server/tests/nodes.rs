@@ -1,7 +1,7 @@
 //! Batches from other nodes are deduplicated and keep the sequence number assigned by their origin.
 
 use bytes::Bytes;
-use forwarder::{Batch, Encoding, Epoch, Label, Lane, Part, wire};
+use forwarder::{Batch, Encoding, Epoch, Label, Part, wire};
 use topology::model;
 
 use super::*;
@@ -47,8 +47,7 @@ impl Rig {
     }
 
     async fn node_with(&self, name: &str, headers: &str) -> Client {
-        let stream = TcpStream::connect(self.address).await.unwrap();
-        let mut client = Client { stream, heard: String::new() };
+        let mut client = Client::connect_tcp(self.address).await;
         let connect = "CONNECT\naccept-version:1.2\nhost:h\npacketboat-wire:1\npacketboat-node:";
         client.say(&format!("{connect}{name}\n{headers}\n\0")).await;
         client.hears("\n\n\0\n").await;
@@ -57,18 +56,14 @@ impl Rig {
 
     /// The origin and the lines of every queued batch.
     async fn waiting(&self) -> Vec<(String, String)> {
-        let leased = self
-            .spool
-            .inspect(|spool| spool.lease(LinkIndex::FIRST, Lane::Backlog, 1 << 20).unwrap())
-            .await
-            .unwrap();
-        let origin_and_lines = |leased: &spool::LeasedBatch| {
+        let mut contents = Vec::new();
+        for leased_batch in self.lease_backlog().await {
             let mut lines = Vec::new();
-            leased.batch.append_lines(&mut lines).unwrap();
-            let origin = leased.batch.label.as_ref().unwrap().origin.to_string();
-            (origin, String::from_utf8(lines).unwrap())
-        };
-        leased.iter().map(origin_and_lines).collect()
+            leased_batch.batch.append_lines(&mut lines).unwrap();
+            let origin = leased_batch.batch.label.as_ref().unwrap().origin.to_string();
+            contents.push((origin, String::from_utf8(lines).unwrap()));
+        }
+        contents
     }
 }
 
@@ -87,25 +82,23 @@ async fn a_batch_that_is_sent_repeatedly_is_deduplicated() {
     with_server(trusting(), async |rig: Rig| {
         let mut node = rig.node().await;
         let batch = batch("web", 9, &["web"], "a 1 1700000000\nb 2 1700000001\n");
-        for receipts in ["1", "2"] {
-            node.say(&sent(&batch, receipts)).await;
-            node.hears(&receipt(receipts)).await;
+
+        for receipt_id in ["1", "2"] {
+            node.say(&sent(&batch, receipt_id)).await;
+            node.hears(&receipt(receipt_id)).await;
         }
-        let mut again = rig.node().await;
-        again.say(&sent(&batch, "3")).await;
-        again.hears(&receipt("3")).await;
+        let mut second_session = rig.node().await;
+        second_session.say(&sent(&batch, "3")).await;
+        second_session.hears(&receipt("3")).await;
+
         let report = rig.report().await;
         assert_eq!((report.accepted.batches, report.accepted.lines), (1, 2));
 
-        let leased = rig
-            .spool
-            .inspect(|spool| spool.lease(LinkIndex::FIRST, Lane::Backlog, 1 << 20).unwrap())
-            .await
-            .unwrap();
-        let label = leased[0].batch.label.clone().unwrap();
-        assert_eq!((&*label.origin, label.epoch, leased[0].batch.parts[0].seq), ("web", Epoch([7; 16]), 9));
+        let backlog = rig.lease_backlog().await;
+        let label = backlog[0].batch.label.clone().unwrap();
+        assert_eq!((&*label.origin, label.epoch, backlog[0].batch.parts[0].seq), ("web", Epoch([7; 16]), 9));
         assert_eq!(label.hops.iter().map(AsRef::as_ref).collect::<Vec<&str>>(), ["web", "dmz"]);
-        assert_eq!(leased[0].batch.accepted_ms, 5..=6, "the time of the first accept");
+        assert_eq!(backlog[0].batch.accepted_ms, 5..=6, "the time of the first accept");
         rig.stop();
     })
     .await;
@@ -132,10 +125,11 @@ async fn a_skipped_number_counts_as_missing_until_it_arrives() {
 async fn a_rejected_batch_is_named_in_its_receipt_and_the_session_continues() {
     with_server(trusting(), async |rig: Rig| {
         let mut node = rig.node().await;
-        let round = ["web", "us-east", "dmz", "us-east"];
-        node.say(&sent(&batch("web", 1, &round, "a 1 1700000001\n"), "1")).await;
+        let looping_hops = ["web", "us-east", "dmz", "us-east"];
+        node.say(&sent(&batch("web", 1, &looping_hops, "a 1 1700000001\n"), "1")).await;
         node.hears(&refused("1", "loop\\c it has passed `us-east` twice")).await;
         assert_eq!(rig.report().await.accepted.lines, 0);
+
         node.say(&sent(&batch("web", 2, &["web", "dmz"], "a 1 1700000001\n"), "2")).await;
         node.hears(&receipt("2")).await;
         assert_eq!(rig.report().await.accepted.lines, 1);
@@ -148,13 +142,15 @@ async fn a_rejected_batch_is_named_in_its_receipt_and_the_session_continues() {
 async fn a_node_that_does_not_support_rejection_receipts_gets_an_error_that_names_the_batch() {
     with_server(trusting(), async |rig: Rig| {
         let mut node = rig.node_with("dmz", "").await;
-        let good = sent(&batch("web", 1, &["web"], "a 1 1700000001\n"), "1");
-        let round = sent(&batch("web", 2, &["us-east", "web", "us-east"], "a 1 1700000001\n"), "2");
-        node.say(&(good + &round)).await;
+        let valid_frame = sent(&batch("web", 1, &["web"], "a 1 1700000001\n"), "1");
+        let looping_frame = sent(&batch("web", 2, &["us-east", "web", "us-east"], "a 1 1700000001\n"), "2");
+
+        node.say(&(valid_frame + &looping_frame)).await;
         node.hears(&receipt("1")).await;
-        let heard = node.hears_the_end().await;
-        assert!(!heard.contains("RECEIPT"), "{heard}");
-        assert!(heard.contains("\nreceipt-id:2\npacketboat-refused:batch\n"), "{heard}");
+
+        let response = node.hears_the_end().await;
+        assert!(!response.contains("RECEIPT"), "{response}");
+        assert!(response.contains("\nreceipt-id:2\npacketboat-refused:batch\n"), "{response}");
         rig.stop();
     })
     .await;
@@ -164,8 +160,8 @@ async fn a_node_that_does_not_support_rejection_receipts_gets_an_error_that_name
 async fn a_node_that_has_reported_its_backlog_supports_rejection_receipts() {
     with_server(trusting(), async |rig: Rig| {
         let mut node = rig.node_with("dmz", "").await;
-        let round = sent(&batch("web", 1, &["us-east", "web", "us-east"], "a 1 1700000001\n"), "1");
-        for frame in [round.replacen("\n\n", "\npacketboat-waiting:1\\c5\n\n", 1), round] {
+        let looping_frame = sent(&batch("web", 1, &["us-east", "web", "us-east"], "a 1 1700000001\n"), "1");
+        for frame in [looping_frame.replacen("\n\n", "\npacketboat-waiting:1\\c5\n\n", 1), looping_frame] {
             node.say(&frame).await;
             node.hears(&refused("1", "loop\\c it has passed `us-east` twice")).await;
         }
@@ -185,6 +181,7 @@ async fn a_batch_that_returns_because_the_route_was_reversed_is_no_duplicate() {
             node.say(&sent(&batch("web", 1, hops, "a 1 1700000001\n"), &id)).await;
             node.hears(&receipt(&id)).await;
         }
+
         assert_eq!(rig.report().await.accepted.lines, 2);
         rig.stop();
     })
@@ -200,6 +197,7 @@ async fn batches_of_an_unexpected_origin_are_deduplicated_and_renumbered() {
             node.say(&sent(&batch("new", seq, &["new"], &format!("a {seq} 1700000001\n")), "1")).await;
             node.hears(&receipt("1")).await;
         }
+
         assert_eq!(
             rig.waiting().await,
             [("us-east".to_owned(), "a 1 1700000001\na 2 1700000001\n".to_owned())]
@@ -217,6 +215,7 @@ async fn a_node_cannot_use_up_the_numbers_of_another() {
             node.say(&sent(&batch("bank", 1, &["bank"], line), "1")).await;
             node.hears(&receipt("1")).await;
         }
+
         let pair = |origin: &str, lines: &str| (origin.to_owned(), lines.to_owned());
         assert_eq!(
             rig.waiting().await,
@@ -231,12 +230,14 @@ async fn a_node_cannot_use_up_the_numbers_of_another() {
 async fn invalid_lines_of_a_node_are_dead_letters_and_the_valid_ones_are_deduplicated() {
     with_server(trusting(), async |rig: Rig| {
         let mut node = rig.node().await;
-        let long = "x".repeat(20_000);
-        let lines = format!("a 1 1700000001\nb inf 1700000001\n{long} 1 1700000001\nc 3 1700000001\n");
-        for receipts in ["1", "2"] {
-            node.say(&sent(&batch("web", 1, &["web"], &lines), receipts)).await;
-            node.hears(&receipt(receipts)).await;
+        let long_name = "x".repeat(20_000);
+        let lines = format!("a 1 1700000001\nb inf 1700000001\n{long_name} 1 1700000001\nc 3 1700000001\n");
+
+        for receipt_id in ["1", "2"] {
+            node.say(&sent(&batch("web", 1, &["web"], &lines), receipt_id)).await;
+            node.hears(&receipt(receipt_id)).await;
         }
+
         let report = rig.report().await;
         assert_eq!((report.accepted.lines, report.rejects), (2, 2));
         assert_eq!(
@@ -253,17 +254,14 @@ async fn invalid_lines_of_a_node_are_dead_letters_and_the_valid_ones_are_dedupli
 async fn forged_node_headers_of_a_producer_are_ignored() {
     with_server(trusting(), async |rig: Rig| {
         let mut producer = rig.connect().await;
-        let forged = batch("web", 1, &["web"], "a 1 1700000000\n");
-        for receipts in ["1", "2"] {
-            producer.say(&sent(&forged, receipts)).await;
-            producer.hears(&receipt(receipts)).await;
+        let forged_batch = batch("web", 1, &["web"], "a 1 1700000000\n");
+        for receipt_id in ["1", "2"] {
+            producer.say(&sent(&forged_batch, receipt_id)).await;
+            producer.hears(&receipt(receipt_id)).await;
         }
-        let leased = rig
-            .spool
-            .inspect(|spool| spool.lease(LinkIndex::FIRST, Lane::Backlog, 1 << 20).unwrap())
-            .await
-            .unwrap();
-        assert!(leased.iter().all(|leased| &*leased.batch.label.as_ref().unwrap().origin == "us-east"));
+
+        let backlog = rig.lease_backlog().await;
+        assert!(backlog.iter().all(|entry| &*entry.batch.label.as_ref().unwrap().origin == "us-east"));
         assert_eq!(rig.report().await.accepted.lines, 2, "both copies are accepted");
         rig.stop();
     })
@@ -279,6 +277,7 @@ async fn a_batch_of_another_mesh_is_accepted_like_lines_of_a_producer() {
             client.say(&sent(&batch, "1").replace("mesh:acme", "mesh:other")).await;
             client.hears("RECEIPT\nreceipt-id:1\npacketboat-refused-lines:1\n\n\0\n").await;
         }
+
         assert_eq!(
             rig.waiting().await,
             [("us-east".to_owned(), "a 1 1700000001\na 1 1700000001\n".to_owned())]
@@ -303,23 +302,28 @@ async fn a_batch_that_was_here_before_is_rejected_from_an_undeclared_node() {
 #[tokio::test]
 async fn a_corrupt_batch_is_rejected() {
     with_server(trusting(), async |rig: Rig| {
-        let refused = [
+        let corruptions = [
             ("a 1 1700000001", "a 2 1700000001", "CRC32C"),
             ("packetboat-count:1", "packetboat-count:2", "complete lines"),
         ];
-        for (from, to, says) in refused {
+        for (from, to, expected_reason) in corruptions {
             let mut node = rig.node().await;
-            let damaged = sent(&batch("web", 1, &["web"], "a 1 1700000001\n"), "1").replace(from, to);
-            node.say(&damaged).await;
-            let heard = node.hears("\n\n\0\n").await;
-            assert!(heard.starts_with("RECEIPT\n") && heard.contains("\npacketboat-refused:"), "{heard}");
-            assert!(heard.contains(says), "{heard}");
+            let corrupt_frame = sent(&batch("web", 1, &["web"], "a 1 1700000001\n"), "1").replace(from, to);
+            node.say(&corrupt_frame).await;
+            let response = node.hears("\n\n\0\n").await;
+            assert!(
+                response.starts_with("RECEIPT\n") && response.contains("\npacketboat-refused:"),
+                "{response}"
+            );
+            assert!(response.contains(expected_reason), "{response}");
         }
+
         let mut node = rig.node().await;
-        let later = sent(&batch("web", 1, &["web"], "a 1 1700000001\n"), "1").replace("-wire:1", "-wire:3");
-        node.say(&later).await;
-        let heard = node.hears_the_end().await;
-        assert!(error_text(&heard).contains("wire version `3` is not supported"), "{heard}");
+        let future_frame =
+            sent(&batch("web", 1, &["web"], "a 1 1700000001\n"), "1").replace("-wire:1", "-wire:3");
+        node.say(&future_frame).await;
+        let response = node.hears_the_end().await;
+        assert!(error_text(&response).contains("wire version `3` is not supported"), "{response}");
         assert_eq!(rig.report().await.accepted.lines, 0);
         rig.stop();
     })
@@ -329,19 +333,20 @@ async fn a_corrupt_batch_is_rejected() {
 #[tokio::test]
 async fn nodes_report_their_backlog_to_each_other() {
     let dmz = model::Neighbour { name: "dmz".to_owned(), reports: true };
-    let neighbours = Neighbours::none();
-    neighbours.set(&[dmz], &[], forwarder::Steady(0));
-    let settings = Settings { serves: true, neighbours: neighbours.clone(), ..trusting() };
+    let peers = Neighbours::none();
+    peers.set(&[dmz], &[], forwarder::Steady(0));
+    let settings = Settings { serves: true, neighbours: peers.clone(), ..trusting() };
+
     with_server(settings, async |rig: Rig| {
         let mut node = rig.node().await;
         let frame = sent(&batch("web", 9, &["web"], "a 1 1700000000\n"), "1");
         node.say(&frame.replacen("\n\n", "\npacketboat-waiting:12\\c700\n\n", 1)).await;
         node.hears(&receipt("1")).await;
-        let shown = &neighbours.shown(Clock::system().read())[0];
-        assert_eq!((shown.backlog_metrics, shown.backlog_oldest_ms), (Some(12), Some(forwarder::Wall(700))));
+        let view = &peers.shown(Clock::system().read())[0];
+        assert_eq!((view.backlog_metrics, view.backlog_oldest_ms), (Some(12), Some(forwarder::Wall(700))));
 
         let now = forwarder::Wall(9000);
-        neighbours.report(rig.report().await.waiting(now), now);
+        peers.report(rig.report().await.waiting(now), now);
         node.say(&subscribers::subscribe("s", "ack:client-individual\npacketboat-wire:1\n")).await;
         node.hears("\npacketboat-waiting:1\\c5\n").await;
         rig.stop();
@@ -356,6 +361,7 @@ async fn a_node_to_which_this_one_sends_is_rejected() {
     with_server(reversed, async |rig: Rig| {
         let mut next_hop = rig.node_called("eu").await;
         next_hop.say(&send(1, "a 1 1700000002")).await;
+
         let error = error_text(&next_hop.hears_the_end().await).to_owned();
         assert!(
             error.starts_with("eu sends metrics here, but this agent sends its metrics to eu"),

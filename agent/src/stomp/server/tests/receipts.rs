@@ -24,17 +24,19 @@ async fn receipts_are_pipelined_in_order() {
     with_server(settings(), async |rig: Rig| {
         let client = rig.connect().await;
         let (mut reader, mut writer) = client.stream.into_split();
-        let saying = async {
+
+        let send_frames = async {
             let frames: String = (0..FRAMES).map(|number| send(number, "a 1 1700000002")).collect();
             writer.write_all(frames.as_bytes()).await.unwrap();
         };
-        let hearing = async {
+        let receive_receipts = async {
             let expected: String = (0..FRAMES).map(receipt).collect();
-            let mut heard = vec![0; expected.len()];
-            timeout(TIME_LIMIT, reader.read_exact(&mut heard)).await.unwrap().unwrap();
-            assert!(heard == expected.as_bytes(), "receipts are missing or out of order");
+            let mut response = vec![0; expected.len()];
+            timeout(TIME_LIMIT, reader.read_exact(&mut response)).await.unwrap().unwrap();
+            assert!(response == expected.as_bytes(), "receipts are missing or out of order");
         };
-        tokio::join!(saying, hearing);
+        tokio::join!(send_frames, receive_receipts);
+
         let accepted = rig.report().await.accepted;
         assert_eq!(accepted.lines, FRAMES as i64);
         assert!(accepted.batches < FRAMES as i64 / 10, "{} batches", accepted.batches);
@@ -48,23 +50,25 @@ async fn receipts_are_pipelined_in_order() {
 async fn no_receipt_leaves_before_its_commit() {
     with_server(settings(), async |rig: Rig| {
         let mut client = rig.connect().await;
-        let (open_disk, disk_is_stuck) = sync_channel::<()>(1);
-        let (begin, begun) = tokio::sync::oneshot::channel();
-        let stuck = rig.spool.inspect(move |_| {
-            begin.send(()).unwrap();
-            disk_is_stuck.recv()
+        let (unblock_sender, unblock_receiver) = sync_channel::<()>(1);
+        let (blocked_sender, blocked_receiver) = tokio::sync::oneshot::channel();
+        let block_spool = rig.spool.inspect(move |_| {
+            blocked_sender.send(()).unwrap();
+            unblock_receiver.recv()
         });
+
         let test = async {
-            begun.await.unwrap();
+            blocked_receiver.await.unwrap();
             client.say(&send(1, "a 1 1700000002")).await;
             client.say("BEGIN\ntransaction:t\nreceipt:2\n\n\0").await;
             assert_eq!(client.hears(&receipt(2)).await, "");
             client.say("ABORT\ntransaction:t\nreceipt:3\n\n\0DISCONNECT\nreceipt:4\n\n\0").await;
             assert_eq!(client.hears(&receipt(3)).await, "");
-            open_disk.send(()).unwrap();
+
+            unblock_sender.send(()).unwrap();
             assert_eq!(client.hears_the_end().await, receipt(1) + &receipt(4));
         };
-        tokio::join!(async { stuck.await.unwrap().unwrap() }, test);
+        tokio::join!(async { block_spool.await.unwrap().unwrap() }, test);
         rig.stop();
     })
     .await;
@@ -73,17 +77,18 @@ async fn no_receipt_leaves_before_its_commit() {
 /// Two SENDs wait for different commits. Each gets its RECEIPT after its own commit.
 #[tokio::test]
 async fn each_receipt_waits_for_its_own_commit() {
-    let sealing = CancellationToken::new();
-    with_server_that_seals(settings(), sealing.clone(), false, async |rig: Rig| {
+    let start_sealing = CancellationToken::new();
+    with_server_that_seals(settings(), start_sealing.clone(), false, async |rig: Rig| {
         let mut client = rig.connect().await;
-        let (begin, begun) = tokio::sync::oneshot::channel();
-        let (open_disk, disk_is_stuck) = sync_channel::<()>(1);
-        let stuck = rig.spool.inspect(move |_| {
-            begin.send(()).unwrap();
-            disk_is_stuck.recv()
+        let (blocked_sender, blocked_receiver) = tokio::sync::oneshot::channel();
+        let (unblock_sender, unblock_receiver) = sync_channel::<()>(1);
+        let block_spool = rig.spool.inspect(move |_| {
+            blocked_sender.send(()).unwrap();
+            unblock_receiver.recv()
         });
+
         let test = async {
-            begun.await.unwrap();
+            blocked_receiver.await.unwrap();
             // A transaction has a commit of its own; the other line waits in the open batch.
             client.say("BEGIN\ntransaction:t\n\n\0").await;
             client.say("SEND\ndestination:/queue/graphite\ntransaction:t\n\na 1 1700000002\n\0").await;
@@ -91,13 +96,15 @@ async fn each_receipt_waits_for_its_own_commit() {
             client.say(&send("open", "b 1 1700000002")).await;
             assert_eq!(client.is_answered("1").await, "");
             assert_eq!(client.is_answered("2").await, "");
-            open_disk.send(()).unwrap();
+
+            unblock_sender.send(()).unwrap();
             assert_eq!(client.hears(&receipt("whole")).await, "");
             assert_eq!(client.is_answered("3").await, "");
-            sealing.cancel();
+
+            start_sealing.cancel();
             assert_eq!(client.hears(&receipt("open")).await, "");
         };
-        tokio::join!(async { stuck.await.unwrap().unwrap() }, test);
+        tokio::join!(async { block_spool.await.unwrap().unwrap() }, test);
         rig.stop();
     })
     .await;
@@ -113,11 +120,13 @@ async fn an_error_comes_after_the_receipts_and_before_the_end() {
             + &send(2, "b 1 1700000002")
             + "SEND\nreceipt:3\ndestination:/queue/x\n\na 1 1700000002\0\n";
         frames += &send(4, "never 1 1700000002").repeat(1000);
+
         client.say(&frames).await;
-        let before = client.hears("\nmessage:").await;
-        assert_eq!(before, receipt(1) + &receipt(2) + "ERROR");
+        let earlier_text = client.hears("\nmessage:").await;
+        assert_eq!(earlier_text, receipt(1) + &receipt(2) + "ERROR");
         assert!(client.hears("\nreceipt-id:3\n").await.contains("unknown destination"));
         assert!(client.hears("\0\n").await.contains("use /queue/graphite"));
+
         for _ in 0..50 {
             client.say(&send(5, "never 1 1700000002")).await;
             tokio::task::yield_now().await;
@@ -136,9 +145,11 @@ async fn a_send_without_a_valid_line_does_not_end_the_session() {
         let mut client = rig.connect().await;
         client.say(&send(1, "")).await;
         assert_eq!(client.hears(&receipt(1)).await, "");
+
         client.say(&send(2, "a b c d\n")).await;
         assert_eq!(client.hears(&receipt_refusing(2, 1)).await, "");
         assert_eq!(rig.report().await.rejects, 1, "the dead letter is on disk before the RECEIPT leaves");
+
         client.say(&(send(3, "\n \n") + &send(4, "a 1 1700000002") + &send(5, ""))).await;
         assert_eq!(client.hears(&(receipt(3) + &receipt(4) + &receipt(5))).await, "");
         let report = rig.report().await;
@@ -155,6 +166,7 @@ async fn disconnect_is_receipted_after_all_is_on_disk() {
         let mut client = rig.connect().await;
         let frames = "SEND\ndestination:/queue/graphite\n\na 1 1700000002\0".repeat(3000);
         client.say(&(frames + "DISCONNECT\nreceipt:bye\n\n\0")).await;
+
         assert_eq!(client.hears_the_end().await, receipt("bye"));
         assert_eq!(rig.report().await.accepted.lines, 3000);
         rig.stop();
@@ -168,14 +180,13 @@ async fn a_transaction_is_committed_whole_or_dropped() {
         let mut client = rig.connect().await;
         let in_transaction =
             |body| format!("SEND\ndestination:/queue/graphite\ntransaction:t\nreceipt:s\n\n{body}\0");
-        client
-            .say(
-                &("BEGIN\ntransaction:t\n\n\0".to_owned()
-                    + &in_transaction("a 1 1700000002\nb 1 1700000002")),
-            )
-            .await;
+
+        let frames =
+            "BEGIN\ntransaction:t\n\n\0".to_owned() + &in_transaction("a 1 1700000002\nb 1 1700000002");
+        client.say(&frames).await;
         assert_eq!(client.hears("\0\n").await, "RECEIPT\nreceipt-id:s\npacketboat-receipt:buffered\n\n");
         assert_eq!(rig.report().await.accepted.lines, 0);
+
         client.say("COMMIT\ntransaction:t\nreceipt:c\n\n\0").await;
         assert_eq!(client.hears(&receipt("c")).await, "");
         assert_eq!(rig.report().await.accepted.lines, 2);
@@ -183,8 +194,10 @@ async fn a_transaction_is_committed_whole_or_dropped() {
         client.say(&("BEGIN\ntransaction:t\n\n\0".to_owned() + &in_transaction("a 1 1700000002"))).await;
         client.say("ABORT\ntransaction:t\nreceipt:a\n\n\0").await;
         client.hears(&receipt("a")).await;
+
         client.say("BEGIN\ntransaction:t\n\n\0COMMIT\ntransaction:t\nreceipt:empty\n\n\0").await;
         assert_eq!(client.hears(&receipt("empty")).await, "");
+
         client.say(&("BEGIN\ntransaction:t\n\n\0".to_owned() + &in_transaction("a 1 1700000002"))).await;
         client.say("DISCONNECT\nreceipt:d\n\n\0").await;
         client.hears(&receipt("d")).await;
@@ -202,6 +215,7 @@ async fn complete_frames_are_kept_after_their_client_has_disconnected() {
         let send = "SEND\ncontent-length:14\ndestination:/queue/graphite\n\na 1 1700000002\0\n";
         let frames =
             format!("CONNECT\ncontent-length:0\n\n\0\n{}{}", send.repeat(100), &send[..send.len() - 2]);
+
         stream.write_all(frames.as_bytes()).await.unwrap();
         drop(stream);
         rig.has_accepted(100).await;
@@ -218,6 +232,7 @@ async fn a_client_that_half_closes_still_gets_its_receipts() {
             .say(&(send(1, "a 1 1700000002") + &send(2, "a 1 1700000002") + "SEND\nreceipt:3\n\ncut"))
             .await;
         client.stream.shutdown().await.unwrap();
+
         assert_eq!(client.hears_the_end().await, receipt(1) + &receipt(2));
         assert_eq!(rig.report().await.accepted.lines, 2);
         rig.stop();
@@ -229,17 +244,19 @@ async fn a_client_that_half_closes_still_gets_its_receipts() {
 #[tokio::test]
 async fn frames_may_be_cut_anywhere() {
     with_server(settings(), async |rig: Rig| {
-        let mut client = Client { stream: TcpStream::connect(rig.address).await.unwrap(), heard: String::new() };
+        let mut client = Client::connect_tcp(rig.address).await;
         client.stream.set_nodelay(true).unwrap();
         let session = format!(
             "\n\r\nSTOMP\r\naccept-version:1.2\r\n\r\n\0\n\n{}SEND\r\nreceipt:2\r\ndestination:/queue/graphite\r\n\
              content-length:16\r\n\r\na 1 1700000002\r\n\0DISCONNECT\nreceipt:3\n\n\0",
             send(1, "a 1 1700000002")
         );
+
         for byte in session.bytes() {
             client.stream.write_all(&[byte]).await.unwrap();
             tokio::task::yield_now().await;
         }
+
         client.hears("\n\n\0\n").await;
         assert_eq!(client.hears_the_end().await, receipt(1) + &receipt(2) + &receipt(3));
         assert_eq!(rig.report().await.accepted.lines, 2);
@@ -250,23 +267,28 @@ async fn frames_may_be_cut_anywhere() {
 
 #[tokio::test]
 async fn a_failed_commit_is_an_error_for_its_frame() {
-    let sealing = CancellationToken::new();
-    with_server_that_seals(settings(), sealing.clone(), false, async |rig: Rig| {
+    let start_sealing = CancellationToken::new();
+    with_server_that_seals(settings(), start_sealing.clone(), false, async |rig: Rig| {
         let mut client = rig.connect().await;
         client.say(&(send("first", "a 1 1700000002") + &send("second", "a 1 1700000002"))).await;
         // After these round trips, the lines are in the open batch.
         client.is_answered("1").await;
         client.is_answered("2").await;
-        let die = |_: &mut Spool| -> () { panic!("this test ends the spool thread") };
-        rig.spool.inspect(die).await.unwrap_err();
+
+        let crash = |_: &mut Spool| -> () { panic!("this test ends the spool thread") };
+        rig.spool.inspect(crash).await.unwrap_err();
         while rig.spool.tick().await.is_ok() {
             tokio::task::yield_now().await;
         }
-        sealing.cancel();
-        let heard = client.hears_the_end().await;
-        assert!(heard.starts_with("ERROR\n"), "{heard}");
-        assert!(heard.contains("\nreceipt-id:first\n"), "{heard}");
-        assert!(error_text(&heard).contains("the metrics could not be stored (the spool failed"), "{heard}");
+        start_sealing.cancel();
+
+        let response = client.hears_the_end().await;
+        assert!(response.starts_with("ERROR\n"), "{response}");
+        assert!(response.contains("\nreceipt-id:first\n"), "{response}");
+        assert!(
+            error_text(&response).contains("the metrics could not be stored (the spool failed"),
+            "{response}"
+        );
         rig.stop();
     })
     .await;
@@ -279,11 +301,13 @@ async fn a_stopping_server_sends_receipts_for_all_received_frames() {
         let mut idle = rig.connect().await;
         let mut busy = rig.connect().await;
         busy.say(&(0..1000).map(|number| send(number, "a 1 1700000002")).collect::<String>()).await;
+
         // All frames have reached the server's socket, but how many it has read depends on timing.
         rig.stop.cancel();
-        let heard = busy.hears_the_end().await;
-        assert_eq!(heard.matches("RECEIPT\n").count(), 1000);
-        assert!(error_text(&heard).contains("the agent is stopping"), "{heard}");
+
+        let response = busy.hears_the_end().await;
+        assert_eq!(response.matches("RECEIPT\n").count(), 1000);
+        assert!(error_text(&response).contains("the agent is stopping"), "{response}");
         assert!(error_text(&idle.hears_the_end().await).contains("the agent is stopping"));
         assert_eq!(rig.report().await.accepted.lines, 1000);
         assert!(TcpStream::connect(rig.address).await.is_err(), "no new connections");
@@ -298,8 +322,10 @@ async fn a_transaction_does_not_overtake_earlier_sends() {
         let mut client = rig.connect().await;
         let transaction = "BEGIN\ntransaction:t\n\n\0SEND\ndestination:/queue/graphite\ntransaction:t\n\na 2 1700000002\0\n\
                            COMMIT\ntransaction:t\nreceipt:2\n\n\0";
+
         client.say(&(send(1, "a 1 1700000002") + transaction)).await;
         assert_eq!(client.hears(&receipt(2)).await, receipt(1));
+
         let lines = rig.spool.inspect(|spool| {
             let mut lines = Vec::new();
             for leased in spool.lease(LinkIndex::FIRST, forwarder::Lane::Backlog, usize::MAX).unwrap() {

@@ -6,8 +6,8 @@ pub(super) fn serving() -> Settings {
     Settings { serves: true, ..settings() }
 }
 
-pub(super) fn subscribe(id: &str, more: &str) -> String {
-    format!("SUBSCRIBE\nid:{id}\ndestination:/queue/graphite\nreceipt:sub-{id}\n{more}\n\0")
+pub(super) fn subscribe(id: &str, headers: &str) -> String {
+    format!("SUBSCRIBE\nid:{id}\ndestination:/queue/graphite\nreceipt:sub-{id}\n{headers}\n\0")
 }
 
 /// The headers and the body of the next MESSAGE.
@@ -25,9 +25,9 @@ fn header<'a>(head: &'a str, name: &str) -> &'a str {
 
 impl Rig {
     /// A client with one confirmed subscription.
-    async fn subscriber(&self, more: &str) -> Client {
+    async fn subscriber(&self, headers: &str) -> Client {
         let mut client = self.connect().await;
-        client.say(&subscribe("s", more)).await;
+        client.say(&subscribe("s", headers)).await;
         client.is_told("sub-s").await;
         client
     }
@@ -46,8 +46,8 @@ impl Rig {
                 tokio::task::yield_now().await;
             }
         };
-        let in_time = timeout(TIME_LIMIT, counters).await;
-        assert!(in_time.is_ok(), "{:?}", self.report().await.links);
+        let result = timeout(TIME_LIMIT, counters).await;
+        assert!(result.is_ok(), "{:?}", self.report().await.links);
     }
 }
 
@@ -62,6 +62,7 @@ async fn a_message_is_plain_lines_without_a_final_line_end() {
     with_server(serving(), async |rig: Rig| {
         let mut client = rig.subscriber("ack:client-individual\n").await;
         let mut producer = rig.connect().await;
+
         producer.say(&send(1, "a 1 1700000000\nb 2 1700000001\n")).await;
         let (head, body) = message(&mut client).await;
         assert_eq!(
@@ -75,6 +76,7 @@ async fn a_message_is_plain_lines_without_a_final_line_end() {
             2,
             "a sent batch stays until it is acknowledged"
         );
+
         ack(&mut client, &head).await;
         let counters = rig.report().await.links.remove(0);
         assert_eq!(
@@ -106,12 +108,13 @@ async fn without_acks_a_written_message_counts_as_delivered() {
 async fn a_cumulative_ack_confirms_all_messages_before_it() {
     with_server(serving(), async |rig: Rig| {
         let mut client = rig.subscriber("ack:client\n").await;
-        let mut last = String::new();
+        let mut last_head = String::new();
         for name in ["a", "b", "c"] {
             rig.append(name).await;
-            last = message(&mut client).await.0;
+            last_head = message(&mut client).await.0;
         }
-        ack(&mut client, &last).await;
+
+        ack(&mut client, &last_head).await;
         assert_eq!(rig.report().await.links[0].delivered.lines, 3);
         rig.stop();
     })
@@ -124,6 +127,7 @@ async fn unacknowledged_batches_go_to_others_when_the_session_is_lost() {
         let mut first = rig.subscriber("ack:client\n").await;
         rig.append("a").await;
         assert!(!message(&mut first).await.0.contains("redelivered"));
+
         let mut second = rig.subscriber("ack:client\n").await;
         drop(first);
         let (head, body) = message(&mut second).await;
@@ -147,11 +151,13 @@ async fn a_repeatedly_rejected_batch_backs_off_and_the_others_pass() {
     with_server(serving(), async |rig: Rig| {
         let mut client = rig.subscriber("ack:client-individual\n").await;
         rig.append("refused").await;
+
         for delivery in 0..20 {
             let (head, _) = message(&mut client).await;
             assert_eq!(head.contains("redelivered:true"), delivery > 0);
             client.say(&format!("NACK\nid:{}\n\n\0", header(&head, "ack"))).await;
         }
+
         rig.append("good").await;
         let mut bodies = Vec::new();
         for _ in 0..2 {
@@ -159,6 +165,7 @@ async fn a_repeatedly_rejected_batch_backs_off_and_the_others_pass() {
             ack(&mut client, &head).await;
             bodies.push(body);
         }
+
         bodies.sort_unstable();
         assert_eq!(bodies, ["good 1 1700000000", "refused 1 1700000000"]);
         rig.wait_for_counters(|counters| counters.delivered.lines == 2 && counters.aside.lines == 0).await;
@@ -175,10 +182,12 @@ async fn a_subscriber_that_crashes_loses_no_batch() {
         for number in 0..BATCHES {
             rig.append(&format!("m{number}")).await;
         }
+
         for _ in 0..30 {
             let mut crashing = rig.subscriber("ack:client-individual\n").await;
             message(&mut crashing).await;
         }
+
         let mut healthy = rig.subscriber("ack:client-individual\n").await;
         let mut lines = 0;
         while lines < BATCHES {
@@ -201,6 +210,7 @@ async fn a_subscriber_that_never_acks_holds_no_more_than_its_prefetch() {
             rig.append(name).await;
             message(&mut greedy).await;
         }
+
         let mut other = rig.subscriber("ack:client-individual\nprefetch-count:1\n").await;
         for name in ["c", "d", "e"] {
             rig.append(name).await;
@@ -208,6 +218,7 @@ async fn a_subscriber_that_never_acks_holds_no_more_than_its_prefetch() {
             assert_eq!(body, format!("{name} 1 1700000000"));
             ack(&mut other, &head).await;
         }
+
         assert_eq!(greedy.is_answered("t").await, "", "no message came");
         rig.stop();
     })
@@ -217,25 +228,26 @@ async fn a_subscriber_that_never_acks_holds_no_more_than_its_prefetch() {
 /// After a client host loses power, writes to its socket still succeed for a while.
 #[tokio::test]
 async fn missing_heartbeats_are_noticed_while_batches_are_sent() {
-    let beats = Settings { beats_wished: Duration::from_millis(100), ..serving() };
-    with_server(beats, async |rig: Rig| {
+    let heartbeat_settings = Settings { beats_wished: Duration::from_millis(100), ..serving() };
+    with_server(heartbeat_settings, async |rig: Rig| {
         // An fsync may take longer than the session lasts.
         rig.append("m").await;
-        let mut client =
-            Client { stream: TcpStream::connect(rig.address).await.unwrap(), heard: String::new() };
+        let mut client = Client::connect_tcp(rig.address).await;
         client.say("CONNECT\naccept-version:1.2\nheart-beat:100,0\n\n\0").await;
         client.say(&subscribe("s", "")).await;
+
         let appending = async {
             loop {
                 rig.append("m").await;
             }
         };
-        let heard = tokio::select! {
-            heard = client.hears_the_end() => heard,
+        let response = tokio::select! {
+            response = client.hears_the_end() => response,
             never = appending => never,
         };
-        assert!(heard.contains("MESSAGE\n"), "{heard}");
-        assert!(error_text(&heard).contains("no data or heartbeat received for 0.25 s"), "{heard}");
+
+        assert!(response.contains("MESSAGE\n"), "{response}");
+        assert!(error_text(&response).contains("no data or heartbeat received for 0.25 s"), "{response}");
         rig.stop();
     })
     .await;
@@ -248,6 +260,7 @@ async fn subscribers_take_turns() {
             rig.subscriber("ack:client-individual\nprefetch-count:1\n").await,
             rig.subscriber("ack:client-individual\nprefetch-count:1\n").await,
         ];
+
         for _ in 0..10 {
             rig.append("a").await;
             rig.append("b").await;
@@ -268,19 +281,20 @@ async fn sends_and_acks_of_a_transaction_take_effect_together() {
         let mut client = rig.subscriber("ack:client-individual\nprefetch-count:1\n").await;
         rig.append("a").await;
         let (head, _) = message(&mut client).await;
-        let in_it = |receipt: &str| {
+        let transaction_frames = |receipt: &str| {
             let id = header(&head, "ack");
             format!(
                 "BEGIN\ntransaction:t\n\n\0SEND\ndestination:/queue/graphite\ntransaction:t\n\nb 1 1700000000\0\
                  ACK\nid:{id}\ntransaction:t\nreceipt:{receipt}\n\n\0"
             )
         };
-        client.say(&format!("{}ABORT\ntransaction:t\nreceipt:aborted\n\n\0", in_it("1"))).await;
+
+        client.say(&format!("{}ABORT\ntransaction:t\nreceipt:aborted\n\n\0", transaction_frames("1"))).await;
         assert!(client.hears(&receipt("aborted")).await.contains("packetboat-receipt:buffered"));
         let report = rig.report().await;
         assert_eq!((report.accepted.lines, report.links[0].delivered.lines), (1, 0), "an aborted transaction has no effect");
 
-        client.say(&format!("{}COMMIT\ntransaction:t\nreceipt:done\n\n\0", in_it("2"))).await;
+        client.say(&format!("{}COMMIT\ntransaction:t\nreceipt:done\n\n\0", transaction_frames("2"))).await;
         client.is_told("done").await;
         let report = rig.report().await;
         assert_eq!((report.accepted.lines, report.links[0].delivered.lines), (2, 1));
@@ -299,6 +313,7 @@ async fn unsubscribe_leaves_the_other_subscriptions() {
         client.is_told("sub-t").await;
         client.say("UNSUBSCRIBE\nid:s\nreceipt:u\n\n\0").await;
         client.is_told("u").await;
+
         for name in ["a", "b"] {
             rig.append(name).await;
             let (head, body) = message(&mut client).await;
@@ -315,6 +330,7 @@ async fn nodes_get_batches_as_they_are_stored() {
         let mut client = rig.node().await;
         client.say(&subscribe("s", "ack:client-individual\npacketboat-wire:1\n")).await;
         client.is_told("sub-s").await;
+
         rig.append("a").await;
         client.hears("MESSAGE\n").await;
         let head = client.hears("\n\n").await;
@@ -323,6 +339,7 @@ async fn nodes_get_batches_as_they_are_stored() {
         assert_eq!(header(&head, "packetboat-hops"), "us-east");
         assert_eq!(header(&head, "packetboat-seq"), "1-1");
         assert_eq!(header(&head, "content-encoding"), "zstd");
+
         // When a node rejects a batch with a reason, the batch is set aside immediately.
         let id = header(&head, "ack").to_owned();
         let reason = format!("loop: it has passed `eu` before {}", "and so on ".repeat(200));
@@ -342,6 +359,7 @@ async fn only_a_node_that_gives_a_reason_has_a_batch_set_aside() {
         let (head, body) = message(&mut stranger).await;
         assert!(!head.contains("packetboat-"), "{head}");
         assert_eq!(body, "a 1 1700000000");
+
         stranger.say(&format!("NACK\nid:{}\npacketboat-reason:because\n\n\0", header(&head, "ack"))).await;
         assert!(message(&mut stranger).await.0.contains("redelivered:true"));
         drop(stranger);
@@ -363,11 +381,13 @@ async fn a_full_spool_still_accepts_the_acks_of_subscribers() {
         let mut client = rig.subscriber("ack:client-individual\n").await;
         rig.append("a").await;
         let (head, _) = message(&mut client).await;
+
         rig.fill().await;
         ack(&mut client, &head).await;
+
         client.say(&send("no", "b 1 1700000000")).await;
-        let heard = client.hears_the_end().await;
-        assert!(error_text(&heard).contains("the spool is full"), "{heard}");
+        let response = client.hears_the_end().await;
+        assert!(error_text(&response).contains("the spool is full"), "{response}");
         rig.stop();
     })
     .await;
@@ -380,6 +400,7 @@ async fn a_full_spool_serves_a_new_subscriber() {
         rig.fill().await;
         let mut producer = rig.connect().await;
         producer.say(&send(1, "late 1 1700000000")).await;
+
         let mut client = rig.subscriber("ack:client\n").await;
         loop {
             let (head, body) = message(&mut client).await;
@@ -388,6 +409,7 @@ async fn a_full_spool_serves_a_new_subscriber() {
                 break;
             }
         }
+
         producer.hears(&receipt(1)).await;
         rig.stop();
     })
@@ -398,15 +420,16 @@ async fn a_full_spool_serves_a_new_subscriber() {
 async fn leases_of_a_former_subscriber_are_released_while_it_waits_for_free_space() {
     with_server(serving(), async |rig: Rig| {
         rig.fill().await;
-        let mut formers = Vec::new();
+        let mut former_subscribers = Vec::new();
         for _ in 0..20 {
-            let mut former = rig.connect().await;
+            let mut former_subscriber = rig.connect().await;
             let frames =
                 subscribe("s", "") + "UNSUBSCRIBE\nid:s\nreceipt:u\n\n\0" + &send(1, "a 1 1700000002");
-            former.say(&frames).await;
-            former.is_told("u").await;
-            formers.push(former);
+            former_subscriber.say(&frames).await;
+            former_subscriber.is_told("u").await;
+            former_subscribers.push(former_subscriber);
         }
+
         let mut client = rig.subscriber("").await;
         while rig.report().await.links[0].backlog.lines > 0 {
             message(&mut client).await;
@@ -422,7 +445,8 @@ async fn a_subscriber_whose_sends_fill_the_spool_gets_an_error() {
     with_server(serving(), async |rig: Rig| {
         let mut client = rig.subscriber("ack:client\nprefetch-count:1\n").await;
         let (mut reader, mut writer) = client.stream.split();
-        let sending = async {
+
+        let send_transactions = async {
             let mut random = 1_u64;
             for number in 0.. {
                 let mut frames = String::new();
@@ -442,17 +466,20 @@ async fn a_subscriber_whose_sends_fill_the_spool_gets_an_error() {
                 }
             }
         };
-        let mut heard = Vec::new();
-        let hearing = async { while reader.read_buf(&mut heard).await.is_ok_and(|read| read > 0) {} };
-        let until_told = async {
+
+        let mut response = Vec::new();
+        let read_to_end =
+            async { while reader.read_buf(&mut response).await.is_ok_and(|bytes_read| bytes_read > 0) {} };
+        let exchange = async {
             tokio::select! {
-                () = hearing => {}
-                () = async { sending.await; std::future::pending().await } => {}
+                () = read_to_end => {}
+                () = async { send_transactions.await; std::future::pending().await } => {}
             }
         };
-        timeout(TIME_LIMIT, until_told).await.expect("the client is not read and gets no error");
-        let heard = String::from_utf8_lossy(&heard);
-        assert!(error_text(&heard).contains("the spool is full"), "{}", heard.len());
+        timeout(TIME_LIMIT, exchange).await.expect("the client is not read and gets no error");
+
+        let response = String::from_utf8_lossy(&response);
+        assert!(error_text(&response).contains("the spool is full"), "{}", response.len());
         rig.stop();
     })
     .await;
@@ -463,14 +490,14 @@ async fn an_agent_that_does_not_serve_rejects_subscriptions() {
     with_server(settings(), async |rig: Rig| {
         let mut client = rig.connect().await;
         client.say(&subscribe("s", "")).await;
-        let heard = client.hears_the_end().await;
-        assert!(error_text(&heard).contains("set `serve: true`"), "{heard}");
-        assert!(heard.contains("receipt-id:sub-s\n"), "{heard}");
+        let response = client.hears_the_end().await;
+        assert!(error_text(&response).contains("set `serve: true`"), "{response}");
+        assert!(response.contains("receipt-id:sub-s\n"), "{response}");
 
         let mut client = rig.connect().await;
         client.say("SUBSCRIBE\nid:1\ndestination:/topic/graphite\n\n\0").await;
-        let heard = client.hears_the_end().await;
-        assert!(error_text(&heard).contains("is a topic, but only queues are supported"), "{heard}");
+        let response = client.hears_the_end().await;
+        assert!(error_text(&response).contains("is a topic, but only queues are supported"), "{response}");
         rig.stop();
     })
     .await;
@@ -485,6 +512,7 @@ async fn only_so_many_sessions_may_subscribe() {
         let mut second = rig.connect().await;
         second.say(&subscribe("s", "")).await;
         second.hears("subscribe in fewer sessions").await;
+
         first.say("UNSUBSCRIBE\nid:s\nreceipt:closed\n\n\0").await;
         first.is_told("closed").await;
         rig.subscriber("").await;
@@ -497,26 +525,28 @@ async fn only_so_many_sessions_may_subscribe() {
 #[tokio::test]
 async fn a_node_gets_no_batch_ahead_of_those_of_its_last_session() {
     with_server(serving(), async |rig: Rig| {
-        let subscribed = async |node: &str| {
+        let subscribe_as = async |node: &str| {
             let mut client = rig.node_called(node).await;
             client.say(&subscribe("s", "ack:client-individual\npacketboat-wire:1\nprefetch-count:1\n")).await;
             client.is_told("sub-s").await;
             client
         };
-        let next = async |client: &mut Client| {
+        let next_seq = async |client: &mut Client| {
             client.hears("MESSAGE\n").await;
             header(&client.hears("\n\n").await, "packetboat-seq").to_owned()
         };
-        let mut cut = subscribed("hub").await;
-        rig.append("a").await;
-        let first = next(&mut cut).await;
 
-        let mut back = subscribed("hub").await;
+        let mut stale_session = subscribe_as("hub").await;
+        rig.append("a").await;
+        let first = next_seq(&mut stale_session).await;
+
+        let mut new_session = subscribe_as("hub").await;
         rig.append("b").await;
-        let mut other = subscribed("other").await;
-        assert_ne!(next(&mut other).await, first, "other nodes do not wait");
-        drop(cut);
-        assert_eq!(next(&mut back).await, first);
+        let mut other = subscribe_as("other").await;
+        assert_ne!(next_seq(&mut other).await, first, "other nodes do not wait");
+
+        drop(stale_session);
+        assert_eq!(next_seq(&mut new_session).await, first);
         rig.stop();
     })
     .await;

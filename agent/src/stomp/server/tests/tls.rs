@@ -27,8 +27,8 @@ async fn with_both_ports_for<F: Future<Output = ()>>(
         let address = listener.local_addr().unwrap();
         let listeners = Listeners::with_tls(listener, acceptor);
         let backend = rig.backend.subscribe();
-        let served = serve(listeners, backend, clients, Clock::system(), rig.stop.clone());
-        tokio::join!(served, test(rig, address));
+        let server = serve(listeners, backend, clients, Clock::system(), rig.stop.clone());
+        tokio::join!(server, test(rig, address));
     })
     .await;
 }
@@ -39,15 +39,15 @@ async fn certificates(tls: &Tls) -> Certificates {
 
 /// Reads until `expected` arrives, and returns everything received.
 async fn heard_until(stream: &mut (impl AsyncRead + Unpin), expected: &str) -> String {
-    let mut heard = String::new();
-    while !heard.contains(expected) {
+    let mut response = String::new();
+    while !response.contains(expected) {
         let mut bytes = vec![0; 4096];
-        let read = timeout(TIME_LIMIT, stream.read(&mut bytes)).await.expect("data arrives in time");
-        let read = read.unwrap_or_else(|error| panic!("{error} after {heard:?}"));
-        assert_ne!(read, 0, "closed before {expected:?}, after {heard:?}");
-        heard += std::str::from_utf8(&bytes[..read]).unwrap();
+        let result = timeout(TIME_LIMIT, stream.read(&mut bytes)).await.expect("data arrives in time");
+        let bytes_read = result.unwrap_or_else(|error| panic!("{error} after {response:?}"));
+        assert_ne!(bytes_read, 0, "closed before {expected:?}, after {response:?}");
+        response += std::str::from_utf8(&bytes[..bytes_read]).unwrap();
     }
-    heard
+    response
 }
 
 #[tokio::test]
@@ -60,6 +60,7 @@ async fn a_send_gets_its_receipt_over_tls() {
         client.flush().await.unwrap();
         heard_until(&mut client, &receipt(1)).await;
         assert_eq!(rig.report().await.accepted.lines, 1);
+
         // This frame is larger than any TLS record.
         let body = "a 1 1700000002\n".repeat(40_000);
         client.write_all(send(2, &body).as_bytes()).await.unwrap();
@@ -80,11 +81,11 @@ async fn a_full_spool_does_not_keep_tls_clients_that_have_disconnected() {
     with_both_ports(settings(), acceptor, async |rig: Rig, address| {
         rig.fill().await;
         let mut client = tls.dial(address, None).await.unwrap();
-        client
-            .write_all((CONNECT.to_owned() + &send(1, "a 1 1700000002").repeat(1000)).as_bytes())
-            .await
-            .unwrap();
+
+        let frames = CONNECT.to_owned() + &send(1, "a 1 1700000002").repeat(1000);
+        client.write_all(frames.as_bytes()).await.unwrap();
         client.shutdown().await.unwrap();
+
         heard_until(&mut client, "the spool is full").await;
         rig.stop();
     })
@@ -100,21 +101,22 @@ async fn many_receipts_reach_a_client_that_reads_late() {
         client.write_all(CONNECT.as_bytes()).await.unwrap();
         client.flush().await.unwrap();
         heard_until(&mut client, "\0").await;
-        let long = "r".repeat(2000);
+
+        let long_id = "r".repeat(2000);
         let frames: String =
-            (0..2000).map(|number| send(format_args!("{long}{number}"), "a 1 1700000002")).collect();
+            (0..2000).map(|number| send(format_args!("{long_id}{number}"), "a 1 1700000002")).collect();
         let (mut reader, mut writer) = tokio::io::split(client);
-        let say = async {
+        let send_frames = async {
             writer.write_all(frames.as_bytes()).await.unwrap();
             writer.flush().await.unwrap();
         };
-        let listen = async {
+        let receive_receipts = async {
             while rig.report().await.accepted.lines == 0 {
                 tokio::task::yield_now().await;
             }
-            heard_until(&mut reader, &format!("receipt-id:{long}1999\n")).await;
+            heard_until(&mut reader, &format!("receipt-id:{long_id}1999\n")).await;
         };
-        tokio::join!(say, listen);
+        tokio::join!(send_frames, receive_receipts);
         rig.stop();
     })
     .await;
@@ -125,21 +127,21 @@ async fn a_client_on_the_wrong_port_gets_an_error() {
     let tls = Tls::new();
     let acceptor = certificates(&tls).await.acceptor(ClientCertificate::Required);
     with_both_ports(settings(), acceptor, async |rig: Rig, address| {
-        let mut plain = Client { stream: TcpStream::connect(address).await.unwrap(), heard: String::new() };
+        let mut plain = Client::connect_tcp(address).await;
         plain.say(CONNECT).await;
-        let heard = plain.hears_the_end().await;
+        let response = plain.hears_the_end().await;
         assert_eq!(
-            error_text(&heard).trim_end_matches(['\0', '\n']),
+            error_text(&response).trim_end_matches(['\0', '\n']),
             "this port requires STOMP over TLS: enable TLS, or use a plaintext port"
         );
 
         let error = tls.dial(rig.address, None).await.unwrap_err();
         assert_eq!(error, "the peer does not speak TLS: use its TLS port, or a scheme without TLS");
-        let mut hello =
-            Client { stream: TcpStream::connect(rig.address).await.unwrap(), heard: String::new() };
+
+        let mut hello = Client::connect_tcp(rig.address).await;
         hello.say("\x16\x03\x01\x02").await;
-        let heard = hello.hears_the_end().await;
-        assert!(error_text(&heard).contains("use the listen.stomp+tls port"), "{heard}");
+        let response = hello.hears_the_end().await;
+        assert!(error_text(&response).contains("use the listen.stomp+tls port"), "{response}");
         rig.stop();
     })
     .await;
@@ -154,16 +156,19 @@ async fn a_silent_client_is_closed_in_time_while_others_are_served() {
         let mut silent = TcpStream::connect(address).await.unwrap();
         let mut slow = TcpStream::connect(address).await.unwrap();
         slow.write_all(b"\x16\x03\x01\x02").await.unwrap();
+
         let mut client = tls.dial(address, None).await.unwrap();
         client.write_all((CONNECT.to_owned() + &send(1, "a 1 1700000002")).as_bytes()).await.unwrap();
         client.flush().await.unwrap();
         heard_until(&mut client, &receipt(1)).await;
+
         for stalled in [&mut silent, &mut slow] {
-            let ended = timeout(TIME_LIMIT, stalled.read(&mut [0; 1]))
+            let result = timeout(TIME_LIMIT, stalled.read(&mut [0; 1]))
                 .await
                 .expect("the server closes the connection");
-            assert!(!matches!(ended, Ok(1..)), "{ended:?}");
+            assert!(!matches!(result, Ok(1..)), "{result:?}");
         }
+
         client.write_all(send(2, "a 1 1700000002").as_bytes()).await.unwrap();
         client.flush().await.unwrap();
         heard_until(&mut client, &receipt(2)).await;
@@ -179,8 +184,8 @@ async fn a_client_over_the_limit_gets_an_error_over_tls() {
     with_both_ports_for(at_most(1).clients, settings(), acceptor, async |rig: Rig, address| {
         let _first = tls.dial(address, None).await.unwrap();
         let mut second = tls.dial(address, None).await.unwrap();
-        let heard = heard_until(&mut second, "\0").await;
-        assert!(error_text(&heard).contains("the connection limit of 1 has been reached"), "{heard}");
+        let response = heard_until(&mut second, "\0").await;
+        assert!(error_text(&response).contains("the connection limit of 1 has been reached"), "{response}");
         rig.stop();
     })
     .await;
@@ -190,17 +195,17 @@ async fn a_client_over_the_limit_gets_an_error_over_tls() {
 async fn only_a_client_with_a_certificate_of_the_ca_gets_in() {
     let tls = Tls::new();
     let mutual = tls.certificates(&tls.mutual()).await;
-    let ours = tls.ca.issue(Leaf::named(&["web-1.test"]));
+    let certificate = tls.ca.issue(Leaf::named(&["web-1.test"]));
     with_both_ports(settings(), mutual.acceptor(ClientCertificate::Required), async |rig: Rig, address| {
-        let mut client = tls.dial(address, Some(&ours)).await.unwrap();
+        let mut client = tls.dial(address, Some(&certificate)).await.unwrap();
         client.write_all(CONNECT.as_bytes()).await.unwrap();
         client.flush().await.unwrap();
         heard_until(&mut client, "CONNECTED").await;
 
         // In TLS 1.3 a client can send data before it learns that it was rejected.
-        let mut nobody = tls.dial(address, None).await.unwrap();
-        let error = match nobody.write_all(CONNECT.as_bytes()).await {
-            Ok(()) => timeout(TIME_LIMIT, nobody.read(&mut [0; 1])).await.unwrap().unwrap_err(),
+        let mut anonymous = tls.dial(address, None).await.unwrap();
+        let error = match anonymous.write_all(CONNECT.as_bytes()).await {
+            Ok(()) => timeout(TIME_LIMIT, anonymous.read(&mut [0; 1])).await.unwrap().unwrap_err(),
             Err(error) => error,
         };
         assert!(error.to_string().contains("set tls.cert and tls.key"), "{error}");
@@ -218,10 +223,11 @@ async fn an_open_handshake_does_not_delay_a_stop() {
         let mut silent = TcpStream::connect(address).await.unwrap();
         // Once this client is connected, the server has accepted the silent one before it.
         tls.dial(address, None).await.unwrap();
+
         rig.stop();
-        let ended =
+        let result =
             timeout(TIME_LIMIT, silent.read(&mut [0; 1])).await.expect("the server closes the connection");
-        assert!(!matches!(ended, Ok(1..)), "{ended:?}");
+        assert!(!matches!(result, Ok(1..)), "{result:?}");
     })
     .await;
 }

@@ -22,6 +22,14 @@ fn common(rig: &Rig, subscribers: &Subscribers, limits: SessionLimits) -> Arc<Co
     })
 }
 
+/// Reads until the start of a MESSAGE has arrived.
+async fn wait_for_message(client: &mut tokio::io::DuplexStream) {
+    let mut response = Vec::new();
+    while !String::from_utf8_lossy(&response).contains("MESSAGE") {
+        assert_ne!(client.read_buf(&mut response).await.unwrap(), 0);
+    }
+}
+
 #[tokio::test]
 async fn a_subscriber_that_sends_without_a_pause_gets_its_messages() {
     with_server(serving(), async |rig: Rig| {
@@ -34,26 +42,18 @@ async fn a_subscriber_that_sends_without_a_pause_gets_its_messages() {
             Clock::system(),
         );
         rig.append("a").await;
+
         let identity = ClientIdentity { address: [127, 0, 0, 1].into(), names: Vec::new(), permit: None };
         let frames = CONNECT.to_owned() + &subscribe("s", "");
         let reader = frames.as_bytes().chain(tokio::io::repeat(b'\n'));
         let (mut client, writer) = tokio::io::duplex(1 << 16);
-        let session = run_session(
-            (reader, writer),
-            rig.address,
-            identity,
-            common(&rig, &subscribers, SessionLimits::default()),
-            1,
-        );
-        let hearing = async {
-            let mut heard = Vec::new();
-            while !String::from_utf8_lossy(&heard).contains("MESSAGE") {
-                assert_ne!(client.read_buf(&mut heard).await.unwrap(), 0);
-            }
-        };
+        let context = common(&rig, &subscribers, SessionLimits::default());
+        let session = run_session(reader, writer, rig.address, identity, context, 1);
+
+        let message = wait_for_message(&mut client);
         tokio::select! {
             end = session => panic!("{end:?}"),
-            heard = timeout(TIME_LIMIT, hearing) => heard.expect("the subscriber gets no message"),
+            result = timeout(TIME_LIMIT, message) => result.expect("the subscriber gets no message"),
         }
         rig.stop();
     })
@@ -73,25 +73,25 @@ async fn a_subscriber_that_is_no_longer_read_keeps_no_leases() {
             Clock::system(),
         );
         let limits = SessionLimits { write_time: 10 * TIME_LIMIT, ..SessionLimits::default() };
-        for last in [Some("NONSENSE\n"), Some("DISCONNECT\n\n\0"), None] {
-            let common = common(&rig, &subscribers, limits);
+
+        for last_frame in [Some("NONSENSE\n"), Some("DISCONNECT\n\n\0"), None] {
+            let context = common(&rig, &subscribers, limits);
             let identity = ClientIdentity { address: [127, 0, 0, 1].into(), names: Vec::new(), permit: None };
             let (mut client, server) = tokio::io::duplex(64);
-            let session = run_session(tokio::io::split(server), rig.address, identity, common, 1);
-            let others = async {
-                client
-                    .write_all((CONNECT.to_owned() + &subscribe("s", "ack:client\n")).as_bytes())
-                    .await
-                    .unwrap();
+            let (reader, writer) = tokio::io::split(server);
+            let session = run_session(reader, writer, rig.address, identity, context, 1);
+
+            let test = async {
+                let frames = CONNECT.to_owned() + &subscribe("s", "ack:client\n");
+                client.write_all(frames.as_bytes()).await.unwrap();
                 rig.append("a").await;
-                let mut heard = Vec::new();
-                while !String::from_utf8_lossy(&heard).contains("MESSAGE") {
-                    assert_ne!(client.read_buf(&mut heard).await.unwrap(), 0);
-                }
-                match last {
+                wait_for_message(&mut client).await;
+
+                match last_frame {
                     Some(frame) => client.write_all(frame.as_bytes()).await.unwrap(),
                     None => client.shutdown().await.unwrap(),
                 }
+
                 for name in ["what it had", "new"] {
                     if name == "new" {
                         rig.append("a").await;
@@ -102,7 +102,7 @@ async fn a_subscriber_that_is_no_longer_read_keeps_no_leases() {
             };
             tokio::select! {
                 end = session => panic!("{end:?}"),
-                () = others => {}
+                () = test => {}
             }
         }
         rig.stop();

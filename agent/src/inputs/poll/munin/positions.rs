@@ -76,4 +76,19 @@ mod tests {
         fs::write(dir.path().join(FILE), "{ damaged").await.unwrap();
         assert_eq!(Positions::read(dir.path()).await.get("web1:4949").await, None);
     }
+
+    /// Other releases read this file after an upgrade or a rollback.
+    #[tokio::test]
+    async fn the_file_format_is_stable() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("munin.json");
+        fs::write(&path, r#"{"web2:4949":1700000300}"#).await.unwrap();
+
+        let positions = Positions::read(dir.path()).await;
+        assert_eq!(positions.get("web2:4949").await, Some(1_700_000_300));
+
+        positions.set("web1:4949", 1_700_000_000).await;
+        let json = fs::read_to_string(&path).await.unwrap();
+        assert_eq!(json, r#"{"web1:4949":1700000000,"web2:4949":1700000300}"#);
+    }
 }

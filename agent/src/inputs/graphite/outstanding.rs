@@ -20,7 +20,10 @@ impl Outstanding {
     /// Adds `pending`. Fails if a commit has failed.
     pub(super) fn add(&mut self, pending: PendingCommit) -> Result<(), CommitError> {
         self.pending.add(pending);
-        self.pending.failure().map_or(Ok(()), Err)
+        match self.pending.failure() {
+            Some(error) => Err(error),
+            None => Ok(()),
+        }
     }
 
     /// Waits until every line is committed, or until a commit has failed. Cancel-safe.
@@ -36,6 +39,7 @@ impl Outstanding {
                 return error;
             }
         }
+
         // The spool has stopped.
         match self.all_committed().await {
             Ok(()) => std::future::pending().await,

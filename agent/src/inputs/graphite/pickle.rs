@@ -34,13 +34,9 @@ const SILENCE_MAX: Duration = Duration::from_secs(60);
 
 /// Ingests metrics from the connections on `listener` until shutdown. Returns once every session has closed.
 pub(crate) async fn serve_pickle(listener: Listeners, clients: Clients, shared: SharedState) {
-    serve(
-        PickleListener { listener, budget: Budget::new(BUDGET_BYTES), intake: shared.intake.clone() },
-        Input::Pickle,
-        clients,
-        shared,
-    )
-    .await;
+    let listener =
+        PickleListener { listener, budget: Budget::new(BUDGET_BYTES), intake: shared.intake.clone() };
+    serve(listener, Input::Pickle, clients, shared).await;
 }
 
 struct PickleListener {
@@ -54,18 +50,15 @@ impl Accept for PickleListener {
 
     async fn accept(&self) -> io::Result<Self::Accepted> {
         let (stream, peer, _) = self.listener.accept().await?;
-        let (budget, client) = (self.budget.clone(), peer.ip());
-        Ok((
-            PickleWire {
-                stream,
-                budget,
-                intake: self.intake.clone(),
-                client,
-                length: Vec::new(),
-                message: None,
-            },
-            peer,
-        ))
+        let transport = PickleWire {
+            stream,
+            budget: self.budget.clone(),
+            intake: self.intake.clone(),
+            client: peer.ip(),
+            length: Vec::new(),
+            message: None,
+        };
+        Ok((transport, peer))
     }
 }
 
@@ -76,8 +69,10 @@ impl Arrival for (PickleWire, SocketAddr) {
         self.1
     }
 
-    fn turn_away(self, _: &str) {
-        set_up(SockRef::from(&self.0.stream)).unwrap_or_default();
+    fn turn_away(self, _reason: &str) {
+        // With these socket options, dropping the stream resets the connection.
+        let (transport, _) = self;
+        drop(set_up(SockRef::from(&transport.stream)));
     }
 
     fn begin(
@@ -86,9 +81,9 @@ impl Arrival for (PickleWire, SocketAddr) {
         shared: SharedState,
         sessions: &mut Sessions<impl Accept, SocketAddr>,
     ) {
-        let (wire, peer) = self;
-        if set_up(SockRef::from(&wire.stream)).is_ok() {
-            sessions.spawn(permit.silence(), session::run(wire, peer, permit, shared));
+        let (transport, peer) = self;
+        if set_up(SockRef::from(&transport.stream)).is_ok() {
+            sessions.spawn(permit.silence(), session::run(transport, peer, permit, shared));
         }
     }
 }
@@ -108,16 +103,8 @@ struct PickleWire {
 impl PickleWire {
     /// Reads until `message` is complete. Returns `false` if the stream ends between two messages. Cancel-safe.
     async fn receive(&mut self) -> io::Result<bool> {
-        let length = loop {
-            if let Ok(length) = self.length[..].try_into() {
-                break u32::from_be_bytes(length) as usize;
-            }
-            match read_up_to(&mut self.stream, &mut self.length, size_of::<u32>()).await? {
-                0 if self.length.is_empty() => return Ok(false),
-                0 => return Err(Refusal::CutOff.into()),
-                _ => {}
-            }
-        };
+        let Some(length) = self.read_length_prefix().await? else { return Ok(false) };
+
         // A valid length starts with a zero byte. Plaintext and TLS do not.
         if self.length[0] > 0 {
             return Err(Refusal::OtherProtocol.into());
@@ -125,62 +112,83 @@ impl PickleWire {
         if length > MESSAGE_BYTES_MAX {
             return Err(Refusal::TooLong.into());
         }
+
         let (message, _) = match &mut self.message {
             Some(message) => message,
-            none => {
-                let share = self.budget.wait_for(Some(self.client), length).await;
-                none.insert((Vec::with_capacity(length), share))
+            slot @ None => {
+                let reservation = self.budget.wait_for(Some(self.client), length).await;
+                slot.insert((Vec::with_capacity(length), reservation))
             }
         };
+
         while message.len() < length {
-            let read = timeout(SILENCE_MAX, read_up_to(&mut self.stream, message, length)).await;
-            if read.unwrap_or(Ok(0))? == 0 {
+            let Ok(result) = timeout(SILENCE_MAX, read_up_to(&mut self.stream, message, length)).await else {
+                return Err(Refusal::CutOff.into());
+            };
+            if result? == 0 {
                 return Err(Refusal::CutOff.into());
             }
         }
         Ok(true)
     }
+
+    /// Reads until the length prefix is complete. Returns `None` if the stream ends between two messages. Cancel-safe.
+    async fn read_length_prefix(&mut self) -> io::Result<Option<usize>> {
+        loop {
+            if let Ok(prefix) = self.length[..].try_into() {
+                return Ok(Some(u32::from_be_bytes(prefix) as usize));
+            }
+
+            match read_up_to(&mut self.stream, &mut self.length, size_of::<u32>()).await? {
+                0 if self.length.is_empty() => return Ok(None),
+                0 => return Err(Refusal::CutOff.into()),
+                _ => {}
+            }
+        }
+    }
 }
 
-/// Reads once, filling `into` to at most `length` bytes. Returns 0 at the end of the stream. Cancel-safe.
-async fn read_up_to(stream: &mut TcpStream, into: &mut Vec<u8>, length: usize) -> io::Result<usize> {
-    stream.take((length - into.len()) as u64).read_buf(into).await
+/// Reads once, filling `buffer` to at most `length` bytes. Returns 0 at the end of the stream. Cancel-safe.
+async fn read_up_to(stream: &mut TcpStream, buffer: &mut Vec<u8>, length: usize) -> io::Result<usize> {
+    let missing_bytes = length - buffer.len();
+    stream.take(missing_bytes as u64).read_buf(buffer).await
 }
 
 impl Wire for PickleWire {
     async fn readable(&mut self) -> io::Result<()> {
-        self.receive().await.map(drop)
+        self.receive().await?;
+        Ok(())
     }
 
     fn broken(&self) -> impl Future<Output = io::Error> + Send {
         self.stream.broken()
     }
 
-    /// Appends the lines of one message, growing `into` as needed.
-    fn read_some(&mut self, into: &mut Vec<u8>) -> io::Result<bool> {
-        match self.receive().now_or_never().transpose()? {
-            None => Ok(false),
-            Some(false) => Ok(true),
-            Some(true) => {
-                self.length.clear();
-                if let Some((message, _share)) = self.message.take() {
-                    match decode::to_lines(&message, &self.intake.rules(), into) {
-                        // The framing is intact, so reject only this message. The line written here becomes its dead
-                        // letter.
-                        Err(why @ (Refusal::Instruction(_) | Refusal::Form)) => writeln!(into, "({why})")?,
-                        other => other?,
-                    }
-                }
-                // The session treats an empty read as an empty socket, so even a message without metrics must add a
-                // line.
-                into.push(b'\n');
-                Ok(false)
+    /// Appends the lines of one message, growing `buffer` as needed.
+    fn read_some(&mut self, buffer: &mut Vec<u8>) -> io::Result<bool> {
+        let Some(result) = self.receive().now_or_never() else { return Ok(false) };
+        let has_message = result?;
+        if !has_message {
+            return Ok(true);
+        }
+
+        self.length.clear();
+        if let Some((message, _reservation)) = self.message.take() {
+            match decode::to_lines(&message, &self.intake.rules(), buffer) {
+                Ok(()) => {}
+                // The framing is intact, so reject only this message. The line written here becomes its dead letter.
+                Err(error @ (Refusal::Instruction(_) | Refusal::Form)) => writeln!(buffer, "({error})")?,
+                Err(error) => return Err(error.into()),
             }
         }
+
+        // The session treats an empty read as an empty socket, so even a message without metrics must add a line.
+        buffer.push(b'\n');
+        Ok(false)
     }
 
-    async fn confirm(&mut self, refused: u64) -> io::Result<()> {
-        self.stream.confirm(refused).await
+    async fn confirm(&mut self, rejected_lines: u64) -> io::Result<()> {
+        self.stream.confirm(rejected_lines).await
     }
 
     async fn answer(&mut self, text: &str) {

@@ -29,9 +29,21 @@ impl ReadDelay {
     /// Records a read of `bytes` bytes. If more data is likely in this flush interval, returns when the read delay should
     /// end.
     pub(super) fn after(&mut self, bytes: usize, now: Instant, flush_deadline: Instant) -> Option<Instant> {
-        let goes_on = self.round.replace(flush_deadline) == Some(flush_deadline) || bytes >= PIECE_BYTES;
-        (goes_on && !self.has_timeless && bytes < WAKING_BYTES && now + BEFORE_THE_END < flush_deadline)
-            .then(|| flush_deadline - BEFORE_THE_END)
+        let is_same_interval = self.round == Some(flush_deadline);
+        self.round = Some(flush_deadline);
+
+        let expects_more_data = is_same_interval || bytes >= PIECE_BYTES;
+        if !expects_more_data || self.has_timeless {
+            return None;
+        }
+
+        // A sender at full speed would wake the session anyway.
+        let is_full_speed = bytes >= WAKING_BYTES;
+        if is_full_speed || now + BEFORE_THE_END >= flush_deadline {
+            return None;
+        }
+
+        Some(flush_deadline - BEFORE_THE_END)
     }
 }
 
@@ -44,6 +56,7 @@ mod tests {
         let start = Instant::now();
         let at = |ms| start + Duration::from_millis(ms);
         let mut read_delay = ReadDelay::default();
+
         assert_eq!(read_delay.after(80, at(0), at(250)), None, "a lone line");
         assert_eq!(read_delay.after(80, at(1), at(250)), Some(at(230)), "a second line");
         assert_eq!(read_delay.after(80, at(231), at(250)), None, "the end of the read delay");

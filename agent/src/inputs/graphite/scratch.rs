@@ -17,7 +17,7 @@ const KEPT_BYTES_MAX: usize = 4 * READ_BYTES;
 pub(super) struct Scratch {
     /// The partial line from the previous read, followed by the newly read bytes.
     pub(super) read: Vec<u8>,
-    /// The results of checking these lines.
+    /// The results of validating these lines.
     pub(super) checked: Checked,
 }
 
@@ -45,18 +45,19 @@ impl Scratches {
     pub(super) async fn acquire(&self) -> ScratchGuard<'_> {
         #[expect(clippy::expect_used, reason = "nobody closes the semaphore")]
         let permit = self.permits.acquire().await.expect("the semaphore is open");
-        let scratch = self.free.lock().pop().unwrap_or_default();
-        ScratchGuard { scratch, owner: self, _permit: permit }
+        let buffers = self.free.lock().pop().unwrap_or_default();
+        ScratchGuard { scratch: buffers, owner: self, _permit: permit }
     }
 }
 
 impl Drop for ScratchGuard<'_> {
     fn drop(&mut self) {
-        let mut scratch = std::mem::take(&mut self.scratch);
-        scratch.read.clear();
-        scratch.checked.clear();
-        scratch.read.shrink_to(KEPT_BYTES_MAX);
-        scratch.checked.shrink_to(KEPT_BYTES_MAX);
-        self.owner.free.lock().push(scratch);
+        let mut buffers = std::mem::take(&mut self.scratch);
+        buffers.read.clear();
+        buffers.checked.clear();
+        buffers.read.shrink_to(KEPT_BYTES_MAX);
+        buffers.checked.shrink_to(KEPT_BYTES_MAX);
+
+        self.owner.free.lock().push(buffers);
     }
 }

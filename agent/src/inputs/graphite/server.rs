@@ -21,7 +21,7 @@ pub(super) trait Arrival: Sized {
     fn peer(&self) -> Self::Peer;
 
     /// Closes the connection in a way that the client cannot mistake for a receipt.
-    fn turn_away(self, why: &str);
+    fn turn_away(self, reason: &str);
 
     /// Adds its session to `sessions`.
     fn begin(
@@ -41,20 +41,24 @@ where
 {
     let errors = SessionErrors::of(input.as_str()).noted_in(shared.intake.troubled_clients());
     let mut sessions = Sessions::new(listeners, errors);
-    while let Some(arrival) = sessions.accept(&shared.stop).await {
-        let peer = arrival.peer();
+
+    while let Some(connection) = sessions.accept(&shared.stop).await {
+        let peer = connection.peer();
+
         // While the spool is full, no connection is read, so all of them look idle.
         if !shared.intake.full().has(DEFAULT_QUEUE) {
             sessions.make_room(&clients, input).await;
         }
+
         match sessions.enter(&clients, peer, input) {
-            Ok(permit) => arrival.begin(permit, shared.clone(), &mut sessions),
+            Ok(permit) => connection.begin(permit, shared.clone(), &mut sessions),
             Err(limit) => {
-                arrival.turn_away(&limit.to_string());
+                connection.turn_away(&limit.to_string());
                 sessions.refused(peer, &limit);
             }
         }
     }
+
     // Each session enforces its own shutdown timeout.
     sessions.finish(Duration::MAX).await;
 }

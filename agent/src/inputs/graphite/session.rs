@@ -49,8 +49,7 @@ pub(crate) struct SharedState {
 impl SharedState {
     /// The state of a listener that runs until `stop`.
     pub(crate) fn new(intake: Intake, clock: Clock, listen: &Listen, stop: CancellationToken) -> Self {
-        let (scratches, listen) = (Arc::new(Scratches::new()), Arc::new(listen.clone()));
-        Self { intake, clock, scratches, listen, stop }
+        Self { intake, clock, scratches: Arc::new(Scratches::new()), listen: Arc::new(listen.clone()), stop }
     }
 }
 
@@ -95,6 +94,7 @@ pub(super) enum Reset {
 /// would mistake the FIN for a receipt. Also enables TCP keepalive.
 pub(super) fn set_up(socket: SockRef<'_>) -> io::Result<()> {
     socket.set_linger(Some(Duration::ZERO))?;
+
     let keepalive = TcpKeepalive::new()
         .with_time(KEEPALIVE_IDLE)
         .with_interval(KEEPALIVE_INTERVAL)
@@ -104,7 +104,7 @@ pub(super) fn set_up(socket: SockRef<'_>) -> io::Result<()> {
 
 /// Runs the session for one connection. A TCP socket must first be configured with [`set_up`].
 pub(super) async fn run<P>(
-    wire: impl Wire,
+    transport: impl Wire,
     peer: P,
     permit: ConnectionPermit,
     shared: SharedState,
@@ -112,23 +112,23 @@ pub(super) async fn run<P>(
 where
     P: Into<Peer> + Display + Copy,
 {
-    match Session::new(wire, peer.into(), permit, shared).run().await {
+    match Session::new(transport, peer.into(), permit, shared).run().await {
         Ok(()) => None,
         Err(Reset::WrongPort(_, advice)) => Some((peer, advice)),
-        Err(Reset::Broken(error)) if error.get_ref().is_some_and(|why| why.is::<Refusal>()) => {
+        Err(Reset::Broken(error)) if error.get_ref().is_some_and(|cause| cause.is::<Refusal>()) => {
             Some((peer, error.to_string()))
         }
-        Err(reset) => {
-            tracing::debug!(%peer, %reset, "graphite client got no receipt");
+        Err(error) => {
+            tracing::debug!(%peer, reset = %error, "graphite client got no receipt");
             None
         }
     }
 }
 
 impl<W: Wire> Session<W> {
-    pub(super) fn new(wire: W, peer: Peer, mut permit: ConnectionPermit, shared: SharedState) -> Self {
+    pub(super) fn new(transport: W, peer: Peer, mut permit: ConnectionPermit, shared: SharedState) -> Self {
         Self {
-            wire,
+            wire: transport,
             fresh: true,
             slowed_until: permit.sent(0, Instant::now()),
             read_delay: ReadDelay::default(),
@@ -146,32 +146,33 @@ impl<W: Wire> Session<W> {
     /// Passes everything that the client sends to the intake. Returns `Ok` if the receipt was sent.
     pub(super) async fn run(mut self) -> Result<(), Reset> {
         let stop = self.shared.stop.clone();
-        let carried = tokio::select! {
-            carried = self.carry_until_end(&stop) => carried,
+        let result = tokio::select! {
+            result = self.carry_until_end(&stop) => result,
             () = grace_is_over(&stop) => Err(Reset::Stopped),
         };
-        match carried {
+
+        match result {
             Ok(()) => Ok(self.wire.confirm(self.refused).await?),
-            Err(reset) => {
-                if let Reset::WrongPort(protocol, advice) = &reset
-                    && let Some(answer) = protocol.answer(advice)
+            Err(error) => {
+                if let Reset::WrongPort(protocol, advice) = &error
+                    && let Some(response) = protocol.answer(advice)
                 {
-                    Box::pin(self.wire.answer(&answer)).await;
+                    Box::pin(self.wire.answer(&response)).await;
                 } else {
-                    self.wire.refuse(&reset.to_string());
+                    self.wire.refuse(&error.to_string());
                 }
-                Err(reset)
+                Err(error)
             }
         }
     }
 
     /// Reads to the end of the stream, then waits for the commits.
     async fn carry_until_end(&mut self, stop: &CancellationToken) -> Result<(), Reset> {
-        let mut stopped = std::pin::pin!(stop.cancelled());
+        let mut shutdown = std::pin::pin!(stop.cancelled());
         loop {
             tokio::select! {
-                readable = readable(self.slowed_until, &self.shared.intake, &mut self.wire) => {
-                    if let Err(error) = readable {
+                result = readable(self.slowed_until, &self.shared.intake, &mut self.wire) => {
+                    if let Err(error) = result {
                         self.lose_unread().await;
                         return Err(error.into());
                     }
@@ -181,12 +182,17 @@ impl<W: Wire> Session<W> {
                     continue;
                 }
                 failure = self.outstanding.failure() => return Err(failure.into()),
-                () = &mut stopped => break,
+                () = &mut shutdown => break,
             }
-            if self.carry_some().await? {
-                return Ok(self.outstanding.all_committed().await?);
+
+            let is_end = self.carry_some().await?;
+            if is_end {
+                self.outstanding.all_committed().await?;
+                return Ok(());
             }
         }
+
+        // The agent is shutting down.
         self.wake_up();
         self.carry_what_arrived().await
     }
@@ -194,16 +200,21 @@ impl<W: Wire> Session<W> {
     /// Starts a read delay after a read of `bytes` bytes, if that saves wake-ups. Never delays reads during shutdown, which would
     /// lose the last lines.
     fn delay_next_read(&mut self, bytes: usize) {
-        if self.alarm.is_none()
-            && !self.shared.stop.is_cancelled()
-            && let Some(until) =
-                self.read_delay.after(bytes, Instant::now(), self.shared.intake.flush_deadline())
-            && self.wire.wake_at(WAKING_BYTES)
-        {
-            self.alarm = Some(Box::pin(sleep_until(until)));
+        if self.alarm.is_some() || self.shared.stop.is_cancelled() {
+            return;
+        }
+
+        let now = Instant::now();
+        let flush_deadline = self.shared.intake.flush_deadline();
+        let Some(delay_end) = self.read_delay.after(bytes, now, flush_deadline) else { return };
+
+        let is_supported = self.wire.wake_at(WAKING_BYTES);
+        if is_supported {
+            self.alarm = Some(Box::pin(sleep_until(delay_end)));
         }
     }
 
+    /// Ends the read delay, if there is one, so that a single byte wakes the session again.
     fn wake_up(&mut self) {
         if self.alarm.take().is_some() {
             self.wire.wake_at(1);
@@ -212,24 +223,30 @@ impl<W: Wire> Session<W> {
 
     /// Counts the unread lines as lost when a connection closes while the spool is full.
     async fn lose_unread(&mut self) {
-        let (mut bytes, mut checked) = (Vec::new(), Checked::default());
-        let until = Instant::now() + STOP_READING;
+        let mut buffer = Vec::new();
+        let mut lines = Checked::default();
+        let deadline = Instant::now() + STOP_READING;
+
         loop {
             // Yielding resets tokio's cooperative budget. With the budget exhausted, every socket appears empty.
             tokio::task::yield_now().await;
-            self.unfinished.continue_in(&mut bytes);
-            let before = bytes.len();
-            bytes.reserve(READ_BYTES);
-            let read = self.wire.read_some(&mut bytes);
-            let is_end = bytes.len() == before || read.is_err() || Instant::now() >= until;
+
+            self.unfinished.continue_in(&mut buffer);
+            let partial_line_bytes = buffer.len();
+            buffer.reserve(READ_BYTES);
+            let result = self.wire.read_some(&mut buffer);
+            let has_new_data = buffer.len() != partial_line_bytes;
+            let is_end = !has_new_data || result.is_err() || Instant::now() >= deadline;
+
             let now_seconds = self.shared.clock.now_seconds();
-            self.unfinished.check(&bytes, now_seconds, &mut checked);
+            self.unfinished.check(&buffer, now_seconds, &mut lines);
             if is_end {
-                line::check_last(&self.unfinished.finish(), now_seconds, &mut checked);
+                line::check_last(&self.unfinished.finish(), now_seconds, &mut lines);
             }
-            self.shared.intake.lose(DropReason::SpoolFull, checked.count());
-            bytes.clear();
-            checked.clear();
+            self.shared.intake.lose(DropReason::SpoolFull, lines.count());
+
+            buffer.clear();
+            lines.clear();
             if is_end {
                 return;
             }
@@ -238,73 +255,87 @@ impl<W: Wire> Session<W> {
 
     /// Reads buffered and in-flight lines during shutdown, to minimize loss for clients that do not use receipts.
     async fn carry_what_arrived(&mut self) -> Result<(), Reset> {
-        let until = Instant::now() + STOP_READING;
-        let mut end = false;
-        while !end && Instant::now() < until {
-            let Ok(readable) = timeout(STOP_QUIET, readable(None, &self.shared.intake, &mut self.wire)).await
+        let deadline = Instant::now() + STOP_READING;
+        let mut is_end = false;
+        while !is_end && Instant::now() < deadline {
+            let Ok(result) = timeout(STOP_QUIET, readable(None, &self.shared.intake, &mut self.wire)).await
             else {
                 break;
             };
-            readable?;
-            end = self.carry_some().await?;
+            result?;
+            is_end = self.carry_some().await?;
         }
-        if !end && self.shared.intake.full().has(DEFAULT_QUEUE) {
+
+        if !is_end && self.shared.intake.full().has(DEFAULT_QUEUE) {
             self.lose_unread().await;
         }
+
         self.outstanding.all_committed().await?;
-        if end { Ok(()) } else { Err(Reset::Stopped) }
+        if is_end { Ok(()) } else { Err(Reset::Stopped) }
     }
 
     /// Reads once and passes the complete lines to the intake. At the end of the stream, also passes a final line
     /// without LF. Returns whether the stream has ended.
     async fn carry_some(&mut self) -> Result<bool, Reset> {
         let mut guard = self.shared.scratches.acquire().await;
-        let Scratch { read: bytes, checked } = &mut guard.scratch;
-        self.unfinished.continue_in(bytes);
-        bytes.reserve(READ_BYTES);
-        let end = self.wire.read_some(bytes)?;
+        let Scratch { read: buffer, checked: lines } = &mut guard.scratch;
+        self.unfinished.continue_in(buffer);
+        buffer.reserve(READ_BYTES);
+        let is_end = self.wire.read_some(buffer)?;
+
         if self.fresh {
-            if let Some(protocol) = Protocol::of(bytes) {
+            if let Some(protocol) = Protocol::of(buffer) {
                 return Err(Reset::WrongPort(protocol, protocol.advice(&self.shared.listen)));
             }
-            self.fresh = !bytes.trim_ascii_start().contains(&b'\n');
+            self.fresh = !buffer.trim_ascii_start().contains(&b'\n');
         }
-        let read = bytes.len();
+
+        let buffered_bytes = buffer.len();
         let now_seconds = self.shared.clock.now_seconds();
-        self.unfinished.check(bytes, now_seconds, checked);
-        if end {
-            line::check_last(&self.unfinished.finish(), now_seconds, checked);
+        self.unfinished.check(buffer, now_seconds, lines);
+        if is_end {
+            line::check_last(&self.unfinished.finish(), now_seconds, lines);
         }
-        if !checked.is_empty() {
-            self.refused += checked.refused_count();
-            self.read_delay.has_timeless |= checked.has_timeless;
-            self.slowed_until = self.permit.sent(checked.line_count(), Instant::now());
+
+        if !lines.is_empty() {
+            self.refused += lines.refused_count();
+            self.read_delay.has_timeless |= lines.has_timeless;
+            self.slowed_until = self.permit.sent(lines.line_count(), Instant::now());
+
             // Report a failed commit immediately. A later reset would discard everything sent during the wait.
             tokio::select! {
                 biased;
                 () = self.shared.intake.room(DEFAULT_QUEUE) => {}
                 failure = self.outstanding.failure() => return Err(failure.into()),
             }
-            let pending = self.shared.intake.take(&self.from, DEFAULT_QUEUE, checked).await;
+            let pending = self.shared.intake.take(&self.from, DEFAULT_QUEUE, lines).await;
             drop(guard);
+
             self.refused += pending.over_limit;
             self.outstanding.add(pending)?;
-            self.delay_next_read(read);
+            self.delay_next_read(buffered_bytes);
         }
-        self.turn.processed(read).await;
-        Ok(end)
+
+        self.turn.processed(buffered_bytes).await;
+        Ok(is_end)
     }
 }
 
-/// Waits until the time `from`, then for free space in the spool, then for data to read. Cancel-safe.
-async fn readable(from: Option<Instant>, intake: &Intake, wire: &mut impl Wire) -> io::Result<()> {
-    if let Some(from) = from {
-        sleep_until(from).await;
+/// Waits for the rate limit, then for free space in the spool, then for data to read. Cancel-safe.
+async fn readable(
+    throttled_until: Option<Instant>,
+    intake: &Intake,
+    transport: &mut impl Wire,
+) -> io::Result<()> {
+    if let Some(throttled_until) = throttled_until {
+        sleep_until(throttled_until).await;
     }
+
     tokio::select! {
         biased;
         () = intake.room(DEFAULT_QUEUE) => {}
-        error = wire.broken() => return Err(error),
+        error = transport.broken() => return Err(error),
     }
-    wire.readable().await
+
+    transport.readable().await
 }

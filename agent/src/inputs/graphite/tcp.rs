@@ -28,9 +28,10 @@ impl Arrival for (TcpStream, SocketAddr, ListenerKind) {
         self.1
     }
 
-    fn turn_away(self, _: &str) {
+    fn turn_away(self, _reason: &str) {
+        let (stream, ..) = self;
         // Even if this fails, the kernel resets a connection that is closed with unread data.
-        SockRef::from(&self.0).set_linger(Some(Duration::ZERO)).unwrap_or_default();
+        drop(SockRef::from(&stream).set_linger(Some(Duration::ZERO)));
     }
 
     fn begin(
@@ -44,6 +45,7 @@ impl Arrival for (TcpStream, SocketAddr, ListenerKind) {
             tracing::debug!(%peer, %error, "graphite client disconnected before its session started");
             return;
         }
+
         match kind {
             ListenerKind::Plain => {
                 sessions.spawn(permit.silence(), session::run(stream, peer, permit, shared))
@@ -64,11 +66,13 @@ async fn run_over_tls(
     shared: SharedState,
 ) -> Ended<SocketAddr> {
     // Boxed, so that the handshake state is freed before the session starts.
-    let shaking = Box::pin(acceptor.accept(stream));
-    let shaken = shared.stop.run_until_cancelled(shaking).await;
-    match shaken.unwrap_or(Err(HandshakeError::Left)) {
-        Ok(stream) => session::run(TlsWire::new(stream), peer, permit, shared).await,
-        Err(HandshakeError::Left) => None,
-        Err(error) => Some((peer, error.to_string())),
+    let handshake = Box::pin(acceptor.accept(stream));
+    let outcome = shared.stop.run_until_cancelled(handshake).await;
+
+    match outcome {
+        Some(Ok(stream)) => session::run(TlsWire::new(stream), peer, permit, shared).await,
+        // A shutdown or a client that disconnects is not an error to report.
+        None | Some(Err(HandshakeError::Left)) => None,
+        Some(Err(error)) => Some((peer, error.to_string())),
     }
 }

@@ -31,7 +31,7 @@ const LIMIT: Duration = Duration::from_secs(20);
 /// Long enough for an unexpected response to arrive.
 const A_WHILE: Duration = Duration::from_millis(100);
 
-/// Both listeners, on a spool that commits nothing until a test calls `commit`.
+/// Both listeners, on a spool that commits nothing until a test calls [`Self::commit`].
 struct Agent {
     address: SocketAddr,
     spool: SpoolHandle,
@@ -60,19 +60,24 @@ impl Agent {
         let dir = TempDir::new().unwrap();
         let config =
             SpoolConfig { max_size_bytes, ..SpoolConfig::with_one_link(dir.path(), "us-east", "eu") };
-        let (clock, metrics, stop) =
-            (Clock::system(), Arc::new(Metrics::new().unwrap()), CancellationToken::new());
+        let clock = Clock::system();
+        let metrics = Arc::new(Metrics::new().unwrap());
+        let stop = CancellationToken::new();
+
         let spool = Spool::open(config, clock.now()).unwrap();
         let (spool, worker) = SpoolHandle::new(spool, Arc::clone(&metrics), clock.clone());
         let intake =
             Intake::new(Router::to_one_link(), spool.clone(), Arc::clone(&metrics), clock.clone(), None);
+
         let (listener, socket) = bind(OWN_LOOPBACK.parse().unwrap()).unwrap();
         let address = listener.local_addr().unwrap();
         assert_eq!(socket.local_addr().unwrap(), address);
+
         let mut tasks = JoinSet::new();
         let shared = SharedState::new(intake.clone(), clock.clone(), &Listen::default(), stop.clone());
         tasks.spawn(serve_tcp(listener, Clients::new(limits), shared));
         tasks.spawn(serve_udp(socket, intake.clone(), clock, stop.clone()));
+
         let spool_thread: Box<dyn FnOnce() + Send> = Box::new(move || worker.run().unwrap());
         Self { address, spool, intake, spool_thread: Some(spool_thread), tasks, stop, read: Vec::new(), dir }
     }
@@ -89,15 +94,16 @@ impl Agent {
         self.tasks.spawn(async move { intake.keep_sealing(CancellationToken::new()).await });
     }
 
-    /// Like `commit`, for a spool that is full from the start. Waits until the spool rejects metrics.
+    /// Like [`Self::commit`], for a spool that is full from the start. Waits until the spool rejects metrics.
     async fn commit_until_full(&mut self) {
         self.commit();
-        let full = async {
+
+        let wait = async {
             while !self.intake.full().all() {
                 self.spool.tick().await.unwrap();
             }
         };
-        timeout(LIMIT, full).await.expect("the spool is full");
+        timeout(LIMIT, wait).await.expect("the spool is full");
     }
 
     /// Makes every commit fail from now on.
@@ -113,41 +119,42 @@ impl Agent {
 
     /// Every line in the spool, in order.
     async fn committed(&mut self) -> String {
-        let read = |spool: &mut Spool| {
+        let read_new_lines = |spool: &mut Spool| {
             let mut lines = Vec::new();
             loop {
                 // These leases are kept, so the next call returns only newer batches.
-                let leased = spool.lease(LinkIndex::FIRST, forwarder::Lane::Backlog, usize::MAX).unwrap();
-                if leased.is_empty() {
+                let leases = spool.lease(LinkIndex::FIRST, forwarder::Lane::Backlog, usize::MAX).unwrap();
+                if leases.is_empty() {
                     return lines;
                 }
-                leased.iter().for_each(|leased| leased.batch.append_content(&mut lines).unwrap());
+                for lease in &leases {
+                    lease.batch.append_content(&mut lines).unwrap();
+                }
             }
         };
-        self.read.extend(self.spool.inspect(read).await.unwrap());
+
+        self.read.extend(self.spool.inspect(read_new_lines).await.unwrap());
         String::from_utf8(self.read.clone()).unwrap()
+    }
+
+    async fn losses(&self) -> Vec<Loss> {
+        self.spool.inspect(|spool| spool.losses(forwarder::Wall::MIN).unwrap()).await.unwrap()
     }
 
     /// The first loss in the list.
     async fn loss(&self) -> Loss {
-        let listed = async {
+        let wait = async {
             loop {
-                if let Some(loss) = self
-                    .spool
-                    .inspect(|spool| spool.losses(forwarder::Wall::MIN).unwrap())
-                    .await
-                    .unwrap()
-                    .pop()
-                {
+                if let Some(loss) = self.losses().await.pop() {
                     return loss;
                 }
             }
         };
-        timeout(LIMIT, listed).await.expect("a loss is listed")
+        timeout(LIMIT, wait).await.expect("a loss is listed")
     }
 
     async fn until_committed(&mut self, count: usize) -> String {
-        let all = async {
+        let wait = async {
             loop {
                 let lines = self.committed().await;
                 if lines.lines().count() >= count {
@@ -156,7 +163,7 @@ impl Agent {
                 tokio::task::yield_now().await;
             }
         };
-        timeout(LIMIT, all).await.expect("the lines are committed")
+        timeout(LIMIT, wait).await.expect("the lines are committed")
     }
 }
 
@@ -178,9 +185,11 @@ async fn assert_no_answer(client: &mut TcpStream) {
 async fn a_half_close_is_acknowledged_once_all_lines_are_committed() {
     let mut agent = Agent::new().await;
     let mut client = agent.connect().await;
+
     client.write_all(b"a 1 1700000001\nb 2 1700000002\r\nlast.without.lf 3 1700000000").await.unwrap();
     client.shutdown().await.unwrap();
     assert_no_answer(&mut client).await;
+
     agent.commit();
     assert_eq!(answer(&mut client).await, Answer::Fin);
     assert_eq!(agent.committed().await, "a 1 1700000001\nb 2 1700000002\nlast.without.lf 3 1700000000\n");
@@ -191,12 +200,14 @@ async fn a_half_close_is_acknowledged_once_all_lines_are_committed() {
 async fn half_a_line_is_a_dead_letter() {
     let mut agent = Agent::new().await;
     agent.commit();
+
     for half in ["web.requests 123", "web.requests 12345 17000000"] {
         let mut client = agent.connect().await;
         client.write_all(format!("a 1 1700000001\n{half}").as_bytes()).await.unwrap();
         client.shutdown().await.unwrap();
         assert_eq!(answer(&mut client).await, Answer::Fin);
     }
+
     assert_eq!(agent.until_committed(2).await, "a 1 1700000001\na 1 1700000001\n");
     assert_eq!(agent.spool.report().await.unwrap().rejects, 2);
 }
@@ -214,15 +225,13 @@ async fn invalid_lines_become_dead_letters_and_do_not_close_the_connection() {
     let mut agent = Agent::new().await;
     let mut client = agent.connect().await;
     let long = "x".repeat(300_000);
-    client
-        .write_all(
-            format!("a 1 1700000001\nbad\nb inf 1700000001\nsensor nan 1700000001\n{long}\n").as_bytes(),
-        )
-        .await
-        .unwrap();
+    let lines = format!("a 1 1700000001\nbad\nb inf 1700000001\nsensor nan 1700000001\n{long}\n");
+
+    client.write_all(lines.as_bytes()).await.unwrap();
     client.write_all(b"\xff\xfe 1 1700000001\n\x16\x03\x01\x02\x00\n\nz 9 1700000009\n").await.unwrap();
     client.shutdown().await.unwrap();
     assert_no_answer(&mut client).await;
+
     agent.commit();
     assert_eq!(answer(&mut client).await, Answer::Fin);
     assert_eq!(agent.committed().await, "a 1 1700000001\nz 9 1700000009\n");
@@ -235,6 +244,7 @@ async fn a_stream_may_come_byte_by_byte() {
     agent.commit();
     let mut client = agent.connect().await;
     client.set_nodelay(true).unwrap();
+
     for byte in b"a 1 1700000001\r\nb 2 1700000002\n" {
         client.write_all(&[*byte]).await.unwrap();
         tokio::task::yield_now().await;
@@ -244,6 +254,7 @@ async fn a_stream_may_come_byte_by_byte() {
         "a 1 1700000001\nb 2 1700000002\n",
         "lines are accepted before the half-close"
     );
+
     client.shutdown().await.unwrap();
     assert_eq!(answer(&mut client).await, Answer::Fin);
 }
@@ -256,6 +267,7 @@ async fn the_lines_of_each_connection_are_committed_in_their_order() {
     const LINES: usize = 20_000;
     let mut agent = Agent::new().await;
     agent.commit();
+
     let mut clients = JoinSet::new();
     for connection in 0..CONNECTIONS {
         let mut client = agent.connect().await;
@@ -269,15 +281,17 @@ async fn the_lines_of_each_connection_are_committed_in_their_order() {
             assert_eq!(answer(&mut client).await, Answer::Fin);
         });
     }
-    let committed = agent.until_committed(CONNECTIONS * LINES).await;
+
+    let committed_lines = agent.until_committed(CONNECTIONS * LINES).await;
     clients.join_all().await;
+
     for connection in 0..CONNECTIONS {
         let name = format!("m.{connection} ");
-        let found = committed.lines().filter(|line| line.starts_with(&name));
+        let actual = committed_lines.lines().filter(|line| line.starts_with(&name));
         let expected =
             (0..LINES).map(|number| format!("m.{connection} {number}.{} 1700000001", noise(number)));
-        let first_astray = found.zip(expected).find(|(line, expected)| line != expected);
-        assert_eq!(first_astray, None);
+        let first_mismatch = actual.zip(expected).find(|(line, expected)| line != expected);
+        assert_eq!(first_mismatch, None);
     }
 }
 
@@ -292,12 +306,15 @@ fn noise(number: usize) -> String {
 #[tokio::test]
 async fn if_a_commit_fails_the_client_is_reset() {
     let mut agent = Agent::new().await;
-    let (mut closed, mut open) = (agent.connect().await, agent.connect().await);
+    let mut closed = agent.connect().await;
+    let mut open = agent.connect().await;
     closed.write_all(b"a 1 1700000001\n").await.unwrap();
     closed.shutdown().await.unwrap();
     open.write_all(b"b 1 1700000001\n").await.unwrap();
     assert_no_answer(&mut open).await;
+
     agent.fail();
+
     assert_eq!(answer(&mut closed).await, Answer::Reset);
     assert_eq!(answer(&mut open).await, Answer::Reset, "the agent does not wait for the half-close");
 }
@@ -305,24 +322,24 @@ async fn if_a_commit_fails_the_client_is_reset() {
 #[tokio::test]
 async fn when_the_agent_stops_only_half_closed_connections_get_a_receipt() {
     let mut agent = Agent::new().await;
-    let (mut closed, mut open, mut idle) =
-        (agent.connect().await, agent.connect().await, agent.connect().await);
+    let mut closed = agent.connect().await;
+    let mut open = agent.connect().await;
+    let mut idle = agent.connect().await;
     closed.write_all(b"a 1 1700000001\n").await.unwrap();
     closed.shutdown().await.unwrap();
     open.write_all(b"b 1 1700000001\nunfinished").await.unwrap();
     assert_no_answer(&mut open).await;
+
     agent.stop.cancel();
     agent.commit();
+
     assert_eq!(answer(&mut closed).await, Answer::Fin);
     assert_eq!(answer(&mut open).await, Answer::Reset);
     assert_eq!(answer(&mut idle).await, Answer::Reset);
     let lines = agent.committed().await;
-    assert!(
-        lines.contains("a 1 1700000001\n")
-            && lines.contains("b 1 1700000001\n")
-            && !lines.contains("unfinished"),
-        "{lines}"
-    );
+    assert!(lines.contains("a 1 1700000001\n"), "{lines}");
+    assert!(lines.contains("b 1 1700000001\n"), "{lines}");
+    assert!(!lines.contains("unfinished"), "{lines}");
 }
 
 /// The first write starts a read delay, so the kernel does not wake the session for the second write.
@@ -334,6 +351,7 @@ async fn the_last_write_of_a_report_is_ingested_however_the_read_delay_ends() {
         client.set_nodelay(true).unwrap();
         client.write_all("a 1 1700000001\n".repeat(90).as_bytes()).await.unwrap();
         assert_no_answer(&mut client).await;
+
         client.write_all(b"b 2 1700000002\n").await.unwrap();
         match end {
             "a half-close" => client.shutdown().await.unwrap(),
@@ -341,6 +359,7 @@ async fn the_last_write_of_a_report_is_ingested_however_the_read_delay_ends() {
             _ => {}
         }
         agent.commit();
+
         assert!(agent.until_committed(91).await.ends_with("b 2 1700000002\n"), "{end}");
     }
 }
@@ -353,6 +372,7 @@ async fn lines_without_a_timestamp_are_read_immediately() {
         let mut client = agent.connect().await;
         client.set_nodelay(true).unwrap();
         assert_no_answer(&mut client).await;
+
         tokio::time::pause();
         for name in ["a", "b"] {
             client.try_write(format!("{name} 1{time}\n").repeat(300).as_bytes()).unwrap();
@@ -360,6 +380,7 @@ async fn lines_without_a_timestamp_are_read_immediately() {
             tokio::time::sleep(Duration::from_millis(1)).await;
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
+
         assert_eq!(agent.shared().intake.cardinality().shown().known, series_read, "{time:?}");
         tokio::time::resume();
     }
@@ -371,6 +392,7 @@ async fn a_stopping_agent_does_not_delay_reads() {
     let mut client = agent.connect().await;
     client.set_nodelay(true).unwrap();
     assert_no_answer(&mut client).await;
+
     client.try_write("a 1 1700000001\n".repeat(90).as_bytes()).unwrap();
     agent.stop.cancel();
     // The paused clock advances only once the session has read the data and is waiting. The session's timeout has not
@@ -380,6 +402,7 @@ async fn a_stopping_agent_does_not_delay_reads() {
     client.try_write(b"b 2 1700000002\n").unwrap();
     tokio::time::resume();
     agent.commit();
+
     assert_eq!(answer(&mut client).await, Answer::Reset);
     assert_eq!(agent.committed().await.lines().count(), 91);
 }
@@ -389,9 +412,11 @@ async fn a_stopping_agent_ingests_lines_that_have_arrived() {
     let mut agent = Agent::new().await;
     let mut client = agent.connect().await;
     assert_no_answer(&mut client).await;
+
     client.try_write(b"a 1 1700000001\n").unwrap();
     agent.stop.cancel();
     agent.commit();
+
     assert_eq!(answer(&mut client).await, Answer::Reset);
     assert_eq!(agent.committed().await, "a 1 1700000001\n");
 }
@@ -403,6 +428,7 @@ async fn a_cancelled_task_resets_its_connections() {
     client.write_all(b"a 1 1700000001\n").await.unwrap();
     client.shutdown().await.unwrap();
     assert_no_answer(&mut client).await;
+
     agent.tasks.abort_all();
     assert_eq!(answer(&mut client).await, Answer::Reset);
 }
@@ -411,16 +437,19 @@ async fn a_cancelled_task_resets_its_connections() {
 async fn connections_over_the_limit_are_reset_until_one_closes() {
     let mut agent = Agent::with(Limits { connections: 2, ..Limits::default() }, None);
     agent.commit();
-    let (mut first, mut second) = (agent.connect().await, agent.connect().await);
+    let mut first = agent.connect().await;
+    let mut second = agent.connect().await;
     for client in [&mut first, &mut second] {
         client.write_all(b"a 1 1700000000\n").await.unwrap();
     }
     agent.until_committed(2).await;
+
     let mut third = agent.connect().await;
     assert_eq!(answer(&mut third).await, Answer::Reset);
+
     first.shutdown().await.unwrap();
     assert_eq!(answer(&mut first).await, Answer::Fin);
-    let served = async {
+    let retry_until_served = async {
         loop {
             let mut fourth = agent.connect().await;
             if fourth.write_all(b"a 1 1700000001\n").await.is_ok()
@@ -431,7 +460,8 @@ async fn connections_over_the_limit_are_reset_until_one_closes() {
             }
         }
     };
-    timeout(LIMIT, served).await.unwrap();
+    timeout(LIMIT, retry_until_served).await.unwrap();
+
     second.shutdown().await.unwrap();
     assert_eq!(answer(&mut second).await, Answer::Fin);
 }
@@ -443,20 +473,23 @@ async fn at_the_limit_the_oldest_idle_connection_is_evicted() {
     let mut producer = agent.connect().await;
     producer.write_all(b"a 1 1700000000\n").await.unwrap();
     agent.until_committed(1).await;
-    let (mut oldest, mut silent) = (agent.connect().await, agent.connect().await);
+    let mut oldest = agent.connect().await;
+    let mut silent = agent.connect().await;
+
     // New connections are rejected until the oldest connection has been idle long enough.
-    let admitted = async {
+    let retry_until_admitted = async {
         loop {
-            let Ok(mut new) = TcpStream::connect(agent.address).await else { continue };
+            let Ok(mut newcomer) = TcpStream::connect(agent.address).await else { continue };
             tokio::select! {
-                end = answer(&mut oldest) => return (new, end),
-                _ = answer(&mut new) => {}
+                end = answer(&mut oldest) => return (newcomer, end),
+                _ = answer(&mut newcomer) => {}
             }
         }
     };
-    let (mut new, end) = timeout(LIMIT, admitted).await.unwrap();
+    let (mut newcomer, end) = timeout(LIMIT, retry_until_admitted).await.unwrap();
     assert_eq!(end, Answer::Reset);
-    for client in [&mut new, &mut silent, &mut producer] {
+
+    for client in [&mut newcomer, &mut silent, &mut producer] {
         client.shutdown().await.unwrap();
         assert_eq!(answer(client).await, Answer::Fin);
     }
@@ -469,6 +502,7 @@ async fn many_connections_at_once_lose_no_lines() {
     const LINES: usize = 500;
     let mut agent = Agent::new().await;
     agent.commit();
+
     let mut clients = JoinSet::new();
     for client in 0..CLIENTS {
         let mut stream = agent.connect().await;
@@ -479,16 +513,20 @@ async fn many_connections_at_once_lose_no_lines() {
             answer(&mut stream).await
         });
     }
-    while let Some(answer) = clients.join_next().await {
-        assert_eq!(answer.unwrap(), Answer::Fin);
+    while let Some(result) = clients.join_next().await {
+        assert_eq!(result.unwrap(), Answer::Fin);
     }
+
     let lines = agent.committed().await;
     let distinct: std::collections::HashSet<&str> = lines.lines().collect();
-    assert_eq!((distinct.len(), lines.lines().count()), (CLIENTS * LINES, CLIENTS * LINES));
+    assert_eq!(distinct.len(), CLIENTS * LINES);
+    assert_eq!(lines.lines().count(), CLIENTS * LINES);
     for client in 0..CLIENTS {
         let prefix = format!("c{client}.");
-        let in_order = lines.lines().filter(|line| line.starts_with(&prefix)).enumerate();
-        in_order.for_each(|(place, line)| assert_eq!(line, format!("c{client}.l{place} 1 1700000001")));
+        let client_lines = lines.lines().filter(|line| line.starts_with(&prefix));
+        for (index, line) in client_lines.enumerate() {
+            assert_eq!(line, format!("c{client}.l{index} 1 1700000001"));
+        }
     }
 }
 
@@ -496,10 +534,12 @@ async fn many_connections_at_once_lose_no_lines() {
 async fn while_the_spool_is_full_no_line_is_accepted_and_no_receipt_is_sent() {
     let mut agent = Agent::with(Limits::default(), Some(1));
     agent.commit_until_full().await;
+
     let mut client = agent.connect().await;
     client.write_all(b"a 1 1700000001\n").await.unwrap();
     client.shutdown().await.unwrap();
     assert_no_answer(&mut client).await;
+
     agent.stop.cancel();
     assert_eq!(answer(&mut client).await, Answer::Reset);
     assert_eq!(agent.committed().await, "");
@@ -510,11 +550,13 @@ async fn datagrams_carry_several_lines_and_need_no_last_lf() {
     let mut agent = Agent::new().await;
     agent.commit();
     let client = UdpSocket::bind("127.0.0.1:0").await.unwrap();
+
     client.send_to(b"a 1 1700000001\nb 2 1700000002", agent.address).await.unwrap();
     client.send_to(b"", agent.address).await.unwrap();
     client.send_to(b"bad\nc 3 1700000003\n", agent.address).await.unwrap();
     let large: String = (0..3000).map(|line| format!("l{line} 1 1700000001\n")).collect();
     client.send_to(large.as_bytes(), agent.address).await.unwrap();
+
     let lines = agent.until_committed(3003).await;
     assert!(
         lines.starts_with("a 1 1700000001\nb 2 1700000002\nc 3 1700000003\nl0 1 1700000001\n"),
@@ -534,6 +576,7 @@ async fn while_the_spool_is_full_a_closed_connection_is_noticed() {
     let mut client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
     client.write_all(b"a 1 1700000001\n").await.unwrap();
     client.shutdown().await.unwrap();
+
     let (stream, peer) = listener.accept().await.unwrap();
     let permit = Clients::new(Limits::default()).enter(peer.ip(), Input::Graphite).unwrap();
     let session = session::Session::new(stream, peer.into(), permit, agent.shared());
@@ -545,12 +588,14 @@ async fn while_the_spool_is_full_a_closed_connection_is_noticed() {
         );
         agent.spool.tick().await.unwrap();
     }
+
     socket2::SockRef::from(&client).set_linger(Some(Duration::ZERO)).unwrap();
     drop(client);
     let end = timeout(LIMIT, running).await.expect("the closed connection is not noticed");
     assert!(matches!(end, Err(session::Reset::Broken(_))), "{end:?}");
+
     agent.spool.tick().await.unwrap();
-    let losses = agent.spool.inspect(|spool| spool.losses(forwarder::Wall::MIN).unwrap()).await.unwrap();
+    let losses = agent.losses().await;
     assert_eq!((&*losses[0].reason, losses[0].lines), ("spool_full", 1));
 }
 
@@ -560,13 +605,16 @@ async fn unread_pickles_are_counted_when_a_full_agent_stops() {
     agent.commit_until_full().await;
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let mut client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
-    let (empty, one) = (b"\0\0\0\x02].", b"\0\0\0\x0f]U\x01aJ\0\xf1SeK\x01\x86\x86a.");
-    client.write_all(&[&empty[..], one].concat().repeat(400)).await.unwrap();
+    let empty_list = b"\0\0\0\x02].";
+    let one_metric = b"\0\0\0\x0f]U\x01aJ\0\xf1SeK\x01\x86\x86a.";
+    client.write_all(&[&empty_list[..], one_metric].concat().repeat(400)).await.unwrap();
+
     let clients = Clients::new(Limits::default());
     agent.tasks.spawn(serve_pickle(listener.into(), clients.clone(), agent.shared()));
     while clients.connections(Input::Pickle) == 0 {
         agent.spool.tick().await.unwrap();
     }
+
     // Counting has a deadline, which must not depend on the speed of this machine.
     tokio::time::pause();
     agent.stop.cancel();
@@ -575,8 +623,9 @@ async fn unread_pickles_are_counted_when_a_full_agent_stops() {
         poll.tick().await;
     }
     tokio::time::resume();
+
     agent.spool.tick().await.unwrap();
-    let losses = agent.spool.inspect(|spool| spool.losses(forwarder::Wall::MIN).unwrap()).await.unwrap();
+    let losses = agent.losses().await;
     assert_eq!(losses.iter().map(|loss| loss.lines).sum::<i64>(), 400);
 }
 
@@ -584,8 +633,10 @@ async fn unread_pickles_are_counted_when_a_full_agent_stops() {
 async fn datagrams_that_come_while_the_spool_is_full_are_counted() {
     let mut agent = Agent::with(Limits::default(), Some(1));
     agent.commit_until_full().await;
+
     let client = UdpSocket::bind("127.0.0.1:0").await.unwrap();
     client.send_to(b"a 1 1700000001\nb 1 1700000001\nbad\n", agent.address).await.unwrap();
+
     let loss = agent.loss().await;
     assert_eq!((&*loss.link, &*loss.reason, loss.lines), ("", "spool_full", 2));
     assert_eq!(agent.committed().await, "");
@@ -595,12 +646,14 @@ async fn datagrams_that_come_while_the_spool_is_full_are_counted() {
 async fn datagrams_that_the_kernel_drops_are_counted() {
     const SENT: i64 = 1000;
     let mut agent = Agent::new().await;
+
     // The listener's task runs only once this task waits.
     let client = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
     for _ in 0..SENT {
         client.send_to(&[b'x'; 60_000], agent.address).unwrap();
     }
     agent.commit();
+
     let loss = agent.loss().await;
     assert_eq!((&*loss.link, &*loss.reason), ("", "udp_buffer"));
     assert!((1..SENT).contains(&loss.lines), "{loss:?}");
@@ -608,9 +661,11 @@ async fn datagrams_that_the_kernel_drops_are_counted() {
 
 #[tokio::test]
 async fn the_error_for_a_port_in_use_names_the_port() {
-    let taken = std::net::UdpSocket::bind(OWN_LOOPBACK).unwrap();
-    let address = taken.local_addr().unwrap();
+    let occupant = std::net::UdpSocket::bind(OWN_LOOPBACK).unwrap();
+    let address = occupant.local_addr().unwrap();
+
     let error = bind(address).unwrap_err();
+
     let text = format!("cannot listen on {address} for graphite over UDP: the port is already in use");
     assert!(error.to_string().starts_with(&text), "{error}");
 }

@@ -5,9 +5,8 @@ use std::time::Duration;
 
 use forwarder::Clock;
 use futures_util::future::OptionFuture;
-use line::Checked;
 use line::datagrams::Datagrams;
-use line::{Input, Sender};
+use line::{Checked, Input, Sender};
 use spool::DropReason;
 use tokio::net::UdpSocket;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until, timeout};
@@ -26,13 +25,16 @@ const DROPS_INTERVAL: Duration = Duration::from_secs(10);
 /// that arrive while the spool is full are dropped, and the kernel drops datagrams when the socket buffer overflows.
 /// Both are recorded as losses.
 pub(crate) async fn serve_udp(socket: UdpSocket, intake: Intake, clock: Clock, stop: CancellationToken) {
+    let sender_address = IpAddr::V4(Ipv4Addr::UNSPECIFIED);
     let reader = DatagramReader {
         intake,
         clock,
-        from: sender(IpAddr::V4(Ipv4Addr::UNSPECIFIED)),
+        from: sender(sender_address),
+        sender_address,
         datagrams: Datagrams::default(),
         checked: Checked::default(),
     };
+
     tokio::select! {
         () = reader.run(&socket, &stop) => {}
         () = grace_is_over(&stop) => {}
@@ -43,7 +45,8 @@ struct DatagramReader {
     intake: Intake,
     clock: Clock,
     /// The sender of the latest datagram.
-    from: (IpAddr, Sender),
+    from: Sender,
+    sender_address: IpAddr,
     datagrams: Datagrams,
     checked: Checked,
 }
@@ -51,39 +54,44 @@ struct DatagramReader {
 impl DatagramReader {
     async fn run(mut self, socket: &UdpSocket, stop: &CancellationToken) {
         let mut datagram = vec![0; DATAGRAM_BYTES_MAX];
-        let mut kernel = SocketDrops::of(socket);
-        let mut ticks = interval(DROPS_INTERVAL);
-        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut kernel_drops = SocketDrops::of(socket);
+        let mut drop_checks = interval(DROPS_INTERVAL);
+        drop_checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+
         loop {
-            let due = self.datagrams.due();
+            let due_at = self.datagrams.due();
             tokio::select! {
-                received = socket.recv_from(&mut datagram) => match received {
+                result = socket.recv_from(&mut datagram) => match result {
                     Ok((bytes, peer)) => self.take(&datagram[..bytes], peer).await,
                     // An ICMP error for another datagram, or a temporary memory shortage.
                     Err(error) => tracing::debug!(%error, "cannot receive a graphite datagram"),
                 },
-                Some(()) = OptionFuture::from(due.map(sleep_until)) => self.take_oldest().await,
-                _ = ticks.tick() => self.intake.lose(DropReason::UdpBuffer, kernel.take()),
+                Some(()) = OptionFuture::from(due_at.map(sleep_until)) => self.take_oldest().await,
+                _ = drop_checks.tick() => self.intake.lose(DropReason::UdpBuffer, kernel_drops.take()),
                 () = stop.cancelled() => break,
             }
         }
-        let until = Instant::now() + STOP_READING;
-        while Instant::now() < until {
+
+        // The agent is shutting down. Empty the socket buffer first.
+        let deadline = Instant::now() + STOP_READING;
+        while Instant::now() < deadline {
             let Ok(Ok((bytes, peer))) = timeout(STOP_QUIET, socket.recv_from(&mut datagram)).await else {
                 break;
             };
             self.take(&datagram[..bytes], peer).await;
         }
+
         while self.datagrams.due().is_some() {
             self.take_oldest().await;
         }
-        self.intake.lose(DropReason::UdpBuffer, kernel.take());
+        self.intake.lose(DropReason::UdpBuffer, kernel_drops.take());
     }
 
     async fn take(&mut self, datagram: &[u8], peer: SocketAddr) {
         if self.datagrams.is_full() {
             self.take_oldest().await;
         }
+
         self.datagrams.check(datagram, peer, self.clock.now_seconds(), &mut self.checked);
         self.hand_over(peer).await;
     }
@@ -94,22 +102,27 @@ impl DatagramReader {
         }
     }
 
-    /// Hands the checked lines of `peer` to the intake.
+    /// Passes the validated lines of `peer` to the intake, or drops them if the spool is full.
     async fn hand_over(&mut self, peer: SocketAddr) {
-        let intake = &self.intake;
-        if intake.full().has(DEFAULT_QUEUE) {
-            intake.lose(DropReason::SpoolFull, self.checked.count());
+        if self.intake.full().has(DEFAULT_QUEUE) {
+            self.intake.lose(DropReason::SpoolFull, self.checked.count());
             self.checked.clear();
-        } else if !self.checked.is_empty() {
-            if self.from.0 != peer.ip() {
-                self.from = sender(peer.ip());
-            }
-            // UDP has no receipt, so do not wait for the commit.
-            drop(intake.take(&self.from.1, DEFAULT_QUEUE, &mut self.checked).await);
+            return;
         }
+        if self.checked.is_empty() {
+            return;
+        }
+
+        if self.sender_address != peer.ip() {
+            self.sender_address = peer.ip();
+            self.from = sender(peer.ip());
+        }
+
+        // UDP has no receipt, so do not wait for the commit.
+        drop(self.intake.take(&self.from, DEFAULT_QUEUE, &mut self.checked).await);
     }
 }
 
-fn sender(address: IpAddr) -> (IpAddr, Sender) {
-    (address, Sender { input: Input::Udp, peer: address.to_canonical().to_string().into() })
+fn sender(address: IpAddr) -> Sender {
+    Sender { input: Input::Udp, peer: address.to_canonical().to_string().into() }
 }

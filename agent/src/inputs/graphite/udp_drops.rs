@@ -15,6 +15,7 @@ const DROPS_COLUMN: usize = 12;
 pub(super) struct SocketDrops {
     /// Identifies the socket in the kernel's tables. `None` if `fstat` failed.
     inode: Option<String>,
+    /// The kernel's count when it was last read.
     known: u32,
 }
 
@@ -26,17 +27,25 @@ impl SocketDrops {
     /// Returns the number of datagrams dropped since the last call, or since the socket was created.
     pub(super) fn take(&mut self) -> u32 {
         let Some(inode) = &self.inode else { return 0 };
-        let tables = TABLES.iter().filter_map(|table| fs::read_to_string(table).ok());
-        let Some(all) = tables.into_iter().find_map(|table| dropped(&table, inode)) else { return 0 };
+        let mut tables = TABLES.iter().filter_map(|path| fs::read_to_string(path).ok());
+        let Some(total) = tables.find_map(|table| dropped(&table, inode)) else { return 0 };
+
         // The kernel's counter wraps.
-        all.wrapping_sub(std::mem::replace(&mut self.known, all))
+        let new_drops = total.wrapping_sub(self.known);
+        self.known = total;
+        new_drops
     }
 }
 
+/// Returns the drop count of the socket with this `inode`, if `table` lists it.
 fn dropped(table: &str, inode: &str) -> Option<u32> {
-    let rows = table.lines().map(|row| row.split_whitespace().collect::<Vec<_>>());
-    let row = rows.into_iter().find(|row| row.get(INODE_COLUMN) == Some(&inode))?;
-    row.get(DROPS_COLUMN)?.parse().ok()
+    for row in table.lines() {
+        let columns: Vec<_> = row.split_whitespace().collect();
+        if columns.get(INODE_COLUMN) == Some(&inode) {
+            return columns.get(DROPS_COLUMN)?.parse().ok();
+        }
+    }
+    None
 }
 
 #[cfg(test)]

@@ -59,16 +59,17 @@ pub(crate) enum UnixSocketError {
 impl UnixSocket {
     /// Binds `path`, replacing a stale socket left by a killed process.
     pub(crate) async fn bind(path: &Path) -> Result<Self, UnixSocketError> {
-        let is_left_over = is_left_over(path).await?;
-        let bind = || {
-            if is_left_over {
-                fs::remove_file(path)?;
-            }
-            let socket = Self { listener: UnixListener::bind(path)?, path: path.to_owned() };
-            fs::set_permissions(path, Permissions::from_mode(MODE))?;
-            Ok(socket)
-        };
-        bind().map_err(|cause| UnixSocketError::Failed { path: path.to_owned(), cause })
+        let to_error = |cause| UnixSocketError::Failed { path: path.to_owned(), cause };
+
+        if is_left_over(path).await? {
+            fs::remove_file(path).map_err(to_error)?;
+        }
+
+        let listener = UnixListener::bind(path).map_err(to_error)?;
+        // From here on, an error drops `socket`, which removes the file.
+        let socket = Self { listener, path: path.to_owned() };
+        fs::set_permissions(path, Permissions::from_mode(MODE)).map_err(to_error)?;
+        Ok(socket)
     }
 }
 
@@ -81,19 +82,21 @@ impl Drop for UnixSocket {
 
 /// Whether `path` is a stale socket left by a dead process. Returns `false` if the path does not exist.
 pub(crate) async fn is_left_over(path: &Path) -> Result<bool, UnixSocketError> {
-    let failed = |cause| UnixSocketError::Failed { path: path.to_owned(), cause };
+    let to_error = |cause| UnixSocketError::Failed { path: path.to_owned(), cause };
+
     match fs::symlink_metadata(path) {
-        Ok(file) if file.file_type().is_socket() => {}
+        Ok(metadata) if metadata.file_type().is_socket() => {}
         Ok(_) => return Err(UnixSocketError::NoSocket(path.to_owned())),
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(false),
-        Err(error) => return Err(failed(error)),
+        Err(error) => return Err(to_error(error)),
     }
+
     let process = match UnixStream::connect(path).await {
         Ok(stream) => stream.peer_cred().ok().and_then(|owner| owner.pid()),
         // The listener's accept queue is full.
         Err(error) if error.kind() == ErrorKind::WouldBlock => None,
         Err(error) if error.kind() == ErrorKind::ConnectionRefused => return Ok(true),
-        Err(error) => return Err(failed(error)),
+        Err(error) => return Err(to_error(error)),
     };
     Err(UnixSocketError::InUse { path: path.to_owned(), process })
 }
@@ -120,8 +123,8 @@ impl Arrival for (UnixStream, Peer) {
         self.1
     }
 
-    fn turn_away(self, why: &str) {
-        say_error(&self.0, why);
+    fn turn_away(self, reason: &str) {
+        say_error(&self.0, reason);
     }
 
     fn begin(
@@ -145,24 +148,24 @@ impl Wire for UnixStream {
         Self::readable(self).await
     }
 
-    fn read_some(&mut self, into: &mut Vec<u8>) -> io::Result<bool> {
-        read_some(self, into)
+    fn read_some(&mut self, buffer: &mut Vec<u8>) -> io::Result<bool> {
+        read_some(self, buffer)
     }
 
     /// Sends an explicit receipt, because the client cannot distinguish an agent crash from a normal close.
-    async fn confirm(&mut self, refused: u64) -> io::Result<()> {
-        let text = match refused {
+    async fn confirm(&mut self, rejected_lines: u64) -> io::Result<()> {
+        let text = match rejected_lines {
             0 => "ok".to_owned(),
             _ => format!(
-                "{refused} lines refused, the others are on disk; see `packetboat spool dead-letters`"
+                "{rejected_lines} lines refused, the others are on disk; see `packetboat spool dead-letters`"
             ),
         };
         say(self, &text);
         Ok(())
     }
 
-    fn refuse(&mut self, why: &str) {
-        say_error(self, why);
+    fn refuse(&mut self, reason: &str) {
+        say_error(self, reason);
     }
 
     async fn answer(&mut self, text: &str) {
@@ -171,14 +174,17 @@ impl Wire for UnixStream {
 }
 
 /// Sends the client an error instead of a receipt.
-fn say_error(stream: &UnixStream, why: &str) {
+fn say_error(stream: &UnixStream, reason: &str) {
     // Closing with unread data would cause a reset, and `nc` would not show the response.
-    drop((&*SockRef::from(stream)).read(&mut vec![0; READ_BYTES]));
-    say(stream, &format!("error: {why}"));
+    let mut socket = &*SockRef::from(stream);
+    drop(socket.read(&mut vec![0; READ_BYTES]));
+
+    say(stream, &format!("error: {reason}"));
 }
 
 /// Sends the one-line response, which always fits in the empty socket buffer. Errors are ignored, because a client that
 /// has closed its socket expects no response.
 fn say(stream: &UnixStream, text: &str) {
-    drop((&*SockRef::from(stream)).write_all(format!("{text}\n").as_bytes()));
+    let mut socket = &*SockRef::from(stream);
+    drop(socket.write_all(format!("{text}\n").as_bytes()));
 }

@@ -26,9 +26,9 @@ pub(super) trait Wire: Send {
     /// only half-closed is not broken. Cancel-safe.
     fn broken(&self) -> impl Future<Output = io::Error> + Send;
 
-    /// Reads available bytes into the spare capacity of `into`, which must not be zero. Returns whether the
+    /// Reads available bytes into the spare capacity of `buffer`, which must not be zero. Returns whether the
     /// client has ended its stream.
-    fn read_some(&mut self, into: &mut Vec<u8>) -> io::Result<bool>;
+    fn read_some(&mut self, buffer: &mut Vec<u8>) -> io::Result<bool>;
 
     /// Sets the receive low-water mark: the stream becomes readable only with `bytes` bytes buffered, or at its end.
     /// Returns whether this is supported.
@@ -36,11 +36,11 @@ pub(super) trait Wire: Send {
         false
     }
 
-    /// Sends the receipt: everything is committed, except for `refused` rejected lines.
-    fn confirm(&mut self, refused: u64) -> impl Future<Output = io::Result<()>> + Send;
+    /// Sends the receipt: everything is committed, except for `rejected_lines` rejected lines.
+    fn confirm(&mut self, rejected_lines: u64) -> impl Future<Output = io::Result<()>> + Send;
 
     /// Sends the client an error instead of a receipt. Over TCP, the reset on close is sufficient.
-    fn refuse(&mut self, _why: &str) {}
+    fn refuse(&mut self, _reason: &str) {}
 
     /// Sends a final response to a client that is using another protocol.
     fn answer(&mut self, text: &str) -> impl Future<Output = ()> + Send;
@@ -48,20 +48,21 @@ pub(super) trait Wire: Send {
 
 /// Sends `text`, then waits briefly for the client to close, because a reset could discard the response.
 pub(super) async fn answer(stream: &mut (impl AsyncRead + AsyncWrite + Unpin), text: &str) {
-    let sent = async {
+    let send = async {
         stream.write_all(text.as_bytes()).await?;
         stream.shutdown().await
     };
-    if let Ok(Ok(())) = timeout(FAREWELL_TIME, sent).await {
+
+    if let Ok(Ok(())) = timeout(FAREWELL_TIME, send).await {
         linger(stream).await;
     }
 }
 
 /// Reads available bytes, as [`Wire::read_some`] does.
-pub(super) fn read_some(stream: &mut (impl AsyncRead + Unpin), into: &mut Vec<u8>) -> io::Result<bool> {
+pub(super) fn read_some(stream: &mut (impl AsyncRead + Unpin), buffer: &mut Vec<u8>) -> io::Result<bool> {
     // Unlike `try_read_buf`, this infers from a short read that the socket is empty, which saves a system call.
-    match stream.read_buf(into).now_or_never() {
-        Some(read) => Ok(read? == 0),
+    match stream.read_buf(buffer).now_or_never() {
+        Some(result) => Ok(result? == 0),
         None => Ok(false),
     }
 }
@@ -71,6 +72,7 @@ async fn broken(socket: &TcpStream) -> io::Error {
     if let Err(error) = socket.ready(Interest::ERROR).await {
         return error;
     }
+
     match socket.take_error() {
         Ok(Some(error)) | Err(error) => error,
         Ok(None) => io::ErrorKind::ConnectionReset.into(),
@@ -79,16 +81,17 @@ async fn broken(socket: &TcpStream) -> io::Error {
 
 /// Returns the leading numbers of the kernel release.
 fn linux_version() -> Vec<u32> {
-    let name = rustix::system::uname();
-    name.release().to_string_lossy().split(['.', '-']).map_while(|number| number.parse().ok()).collect()
+    let system = rustix::system::uname();
+    system.release().to_string_lossy().split(['.', '-']).map_while(|number| number.parse().ok()).collect()
 }
 
 #[expect(unsafe_code, reason = "neither socket2 nor rustix wraps SO_RCVLOWAT")]
 fn set_low_water_mark(socket: &TcpStream, bytes: usize) -> io::Result<()> {
     let bytes = libc::c_int::try_from(bytes).map_err(io::Error::other)?;
     let length = libc::c_int::BITS / 8;
+
     // SAFETY: the kernel reads `length` bytes, which is the size of `bytes`.
-    let failed = unsafe {
+    let status = unsafe {
         libc::setsockopt(
             socket.as_raw_fd(),
             libc::SOL_SOCKET,
@@ -97,7 +100,7 @@ fn set_low_water_mark(socket: &TcpStream, bytes: usize) -> io::Result<()> {
             length,
         )
     };
-    if failed == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
+    if status == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }
 
 impl Wire for TcpStream {
@@ -109,8 +112,8 @@ impl Wire for TcpStream {
         Self::readable(self).await
     }
 
-    fn read_some(&mut self, into: &mut Vec<u8>) -> io::Result<bool> {
-        read_some(self, into)
+    fn read_some(&mut self, buffer: &mut Vec<u8>) -> io::Result<bool> {
+        read_some(self, buffer)
     }
 
     fn wake_at(&self, bytes: usize) -> bool {
@@ -119,7 +122,8 @@ impl Wire for TcpStream {
         *IS_RELIABLE && set_low_water_mark(self, bytes).is_ok()
     }
 
-    async fn confirm(&mut self, _refused: u64) -> io::Result<()> {
+    async fn confirm(&mut self, _rejected_lines: u64) -> io::Result<()> {
+        // Closing the socket now sends a FIN instead of a reset.
         SockRef::from(&*self).set_linger(None)
     }
 
@@ -130,9 +134,10 @@ impl Wire for TcpStream {
     }
 }
 
-/// A TLS session. `broken` defers an error until the bytes received before it have been read.
+/// A TLS session.
 pub(super) struct TlsWire {
     stream: TlsStream,
+    /// An error that is deferred until the bytes received before it have been read.
     broken: Option<io::Error>,
 }
 
@@ -146,11 +151,11 @@ impl TlsWire {
     }
 
     /// Reads the bytes that were decrypted before the connection broke.
-    fn take_what_came_before(&mut self, into: &mut Vec<u8>) {
-        let room = into.capacity() - into.len();
+    fn take_what_came_before(&mut self, buffer: &mut Vec<u8>) {
+        let spare_capacity = buffer.capacity() - buffer.len();
         let reader = self.stream.get_mut().1.reader();
-        // This fails because the stream is truncated, but the bytes are still appended to `into`.
-        drop(reader.take(room as u64).read_to_end(into));
+        // This fails because the stream is truncated, but the bytes are still appended to `buffer`.
+        drop(reader.take(spare_capacity as u64).read_to_end(buffer));
     }
 }
 
@@ -169,18 +174,24 @@ impl Wire for TlsWire {
 
     /// The stream ends with the client's `close_notify`. A close without it is an error, because an attacker could have
     /// truncated the stream, even in the middle of a number.
-    fn read_some(&mut self, into: &mut Vec<u8>) -> io::Result<bool> {
-        let before = into.len();
+    fn read_some(&mut self, buffer: &mut Vec<u8>) -> io::Result<bool> {
+        let initial_length = buffer.len();
         if self.broken.is_some() {
-            self.take_what_came_before(into);
+            self.take_what_came_before(buffer);
         } else {
-            match self.stream.read_buf(into).now_or_never() {
+            match self.stream.read_buf(buffer).now_or_never() {
                 Some(Ok(bytes)) => return Ok(bytes == 0),
                 Some(Err(error)) => self.broken = Some(error),
                 None => return Ok(false),
             }
         }
-        match self.broken.take_if(|_| into.len() == before) {
+
+        // Report the error only once everything before it has been read.
+        if buffer.len() != initial_length {
+            return Ok(false);
+        }
+
+        match self.broken.take() {
             Some(error) if error.kind() == io::ErrorKind::UnexpectedEof => Err(io::Error::new(
                 error.kind(),
                 "closed without a TLS close_notify, so the data may be truncated",
@@ -191,18 +202,22 @@ impl Wire for TlsWire {
     }
 
     /// Sends `close_notify`, then the FIN. Without `close_notify` the FIN is not a receipt.
-    async fn confirm(&mut self, _refused: u64) -> io::Result<()> {
+    async fn confirm(&mut self, _rejected_lines: u64) -> io::Result<()> {
         self.socket().set_linger(None)?;
-        let done = timeout(FAREWELL_TIME, self.stream.shutdown()).await.unwrap_or_else(|_| {
-            Err(io::Error::new(
+
+        let result = match timeout(FAREWELL_TIME, self.stream.shutdown()).await {
+            Ok(result) => result,
+            Err(_) => Err(io::Error::new(
                 io::ErrorKind::TimedOut,
                 "timed out sending the TLS close_notify to the client",
-            ))
-        });
-        if done.is_err() {
+            )),
+        };
+
+        // There is no receipt, so the connection must end with a reset.
+        if result.is_err() {
             self.socket().set_linger(Some(Duration::ZERO))?;
         }
-        done
+        result
     }
 
     async fn answer(&mut self, text: &str) {

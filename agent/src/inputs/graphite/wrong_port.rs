@@ -9,6 +9,8 @@ use memchr::memchr;
 use topology::model::{self, Listen};
 
 const HTTP_METHODS: [&str; 8] = ["GET", "POST", "PUT", "HEAD", "OPTIONS", "PATCH", "DELETE", "TRACE"];
+/// The first bytes of a TLS handshake record: its content type and the major version.
+const TLS_HANDSHAKE_PREFIX: &[u8] = b"\x16\x03";
 
 /// A protocol other than Graphite plaintext.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -23,53 +25,58 @@ impl Protocol {
     /// Detects the protocol from the first bytes of a stream. Never matches a valid metric.
     pub(super) fn of(start: &[u8]) -> Option<Self> {
         let start = start.trim_ascii_start();
-        let lf = memchr(b'\n', start);
-        let line = lf.map(|lf| start[..lf].trim_ascii_end()).unwrap_or_default();
-        // An HTTP request line may exceed the line length limit before its LF arrives.
-        let is_request = |method: &&str| {
-            lf.is_none()
-                && start.len() > LINE_BYTES_MAX
-                && start.starts_with(format!("{method} /").as_bytes())
+        if start.starts_with(TLS_HANDSHAKE_PREFIX) {
+            return Some(Self::Tls);
+        }
+
+        // A length prefix, followed by the opcode PROTO, MARK or EMPTY_LIST.
+        if matches!(start, [0, _, _, _, 0x80 | b'(' | b']', ..]) {
+            return Some(Self::Pickle);
+        }
+
+        let Some(line_end) = memchr(b'\n', start) else {
+            // An HTTP request line may exceed the line length limit before its LF arrives.
+            if start.len() > LINE_BYTES_MAX && starts_with_http_method(start) {
+                return Some(Self::Http);
+            }
+            return None;
         };
-        let version = line.rsplit(|byte| *byte == b' ').next().unwrap_or_default();
-        if start.starts_with(b"\x16\x03") {
-            Some(Self::Tls)
-        } else if matches!(start, [0, _, _, _, 0x80 | b'(' | b']', ..]) {
-            Some(Self::Pickle)
-        } else if HTTP_METHODS.iter().any(is_request)
-            || matches!(version, b"HTTP/1.0" | b"HTTP/1.1" | b"HTTP/2.0")
-        {
+
+        let line = start[..line_end].trim_ascii_end();
+        let last_word = line.rsplit(|byte| *byte == b' ').next().unwrap_or_default();
+        if matches!(last_word, b"HTTP/1.0" | b"HTTP/1.1" | b"HTTP/2.0") {
             Some(Self::Http)
+        } else if matches!(line, b"CONNECT" | b"STOMP") {
+            Some(Self::Stomp)
         } else {
-            matches!(line, b"CONNECT" | b"STOMP").then_some(Self::Stomp)
+            None
         }
     }
 
     /// Returns an error message that names the correct port.
     pub(super) fn advice(self, listen: &Listen) -> String {
-        let port = |key: &str, plain: Option<SocketAddr>, tls: Option<SocketAddr>| match (plain, tls) {
-            (Some(address), _) => format!("port {} (listen.{key})", address.port()),
-            (None, Some(address)) => format!("port {} with TLS", address.port()),
-            (None, None) => format!("listen.{key} (not configured on this agent)"),
+        let port_for = |protocol: model::Protocol| {
+            describe_port(protocol.plain().name(), listen.plain(protocol), listen.tls(protocol))
         };
-        let of = |protocol: model::Protocol| {
-            port(protocol.plain().name(), listen.plain(protocol), listen.tls(protocol))
-        };
+
         match self {
             Self::Tls => {
-                let port = port("graphite+tls", listen.tls(model::Protocol::Graphite), None);
+                let port = describe_port("graphite+tls", listen.tls(model::Protocol::Graphite), None);
                 format!("it speaks TLS, but this port does not: send without TLS, or to {port}")
             }
             Self::Http => format!(
                 "it speaks HTTP, but {GRAPHITE_PORT}: POST metrics to {}; for web pages, use {}",
-                of(model::Protocol::Post),
-                of(model::Protocol::Pages),
+                port_for(model::Protocol::Post),
+                port_for(model::Protocol::Pages),
             ),
             Self::Stomp => {
-                format!("it speaks STOMP, but {GRAPHITE_PORT}: send to {}", of(model::Protocol::Stomp))
+                format!("it speaks STOMP, but {GRAPHITE_PORT}: send to {}", port_for(model::Protocol::Stomp))
             }
             Self::Pickle => {
-                format!("it sends pickles, but {GRAPHITE_PORT}: send to {}", of(model::Protocol::Pickle))
+                format!(
+                    "it sends pickles, but {GRAPHITE_PORT}: send to {}",
+                    port_for(model::Protocol::Pickle)
+                )
             }
         }
     }
@@ -78,11 +85,25 @@ impl Protocol {
     pub(super) fn answer(self, advice: &str) -> Option<String> {
         let text = advice.replacen("it speaks", "the client speaks", 1);
         let head = format!("content-type:text/plain\r\ncontent-length:{}\r\n", text.len() + 1);
+
         match self {
             Self::Tls | Self::Pickle => None,
             Self::Http => Some(format!("HTTP/1.1 400 Bad Request\r\n{head}connection:close\r\n\r\n{text}\n")),
             Self::Stomp => Some(format!("ERROR\nmessage:{}\n\n\0\n", text.replace(':', ";"))),
         }
+    }
+}
+
+fn starts_with_http_method(start: &[u8]) -> bool {
+    HTTP_METHODS.iter().any(|method| start.starts_with(format!("{method} /").as_bytes()))
+}
+
+/// Describes where the listener with the topology key `listen.KEY` can be reached.
+fn describe_port(key: &str, plain: Option<SocketAddr>, tls: Option<SocketAddr>) -> String {
+    match (plain, tls) {
+        (Some(address), _) => format!("port {} (listen.{key})", address.port()),
+        (None, Some(address)) => format!("port {} with TLS", address.port()),
+        (None, None) => format!("listen.{key} (not configured on this agent)"),
     }
 }
 

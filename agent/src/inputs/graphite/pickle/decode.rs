@@ -6,12 +6,11 @@
 
 use std::io::{self, Write};
 
-use crate::ingest::rules::Rules;
-
 use foldhash::HashMap;
 use topology::exporter_label::sample::Shortest;
 
 use super::MESSAGE_BYTES_MAX;
+use crate::ingest::rules::Rules;
 
 /// The maximum decoded size of a message. A pickle needs only two bytes to repeat a long name.
 const LINES_BYTES_MAX: usize = 4 << 20;
@@ -19,6 +18,72 @@ const LINES_BYTES_MAX: usize = 4 << 20;
 const SEQUENCES_MAX: usize = MESSAGE_BYTES_MAX / 4;
 /// The maximum number of memo entries per message. A memoized metric uses three and occupies at least twelve bytes.
 const MEMO_MAX: usize = MESSAGE_BYTES_MAX / 3;
+
+/// The supported opcodes, named as in `pickletools`.
+mod opcode {
+    // Framing.
+    pub(super) const PROTO: u8 = 0x80;
+    pub(super) const FRAME: u8 = 0x95;
+    pub(super) const STOP: u8 = b'.';
+
+    // Lists and tuples.
+    pub(super) const MARK: u8 = b'(';
+    pub(super) const EMPTY_LIST: u8 = b']';
+    pub(super) const EMPTY_TUPLE: u8 = b')';
+    pub(super) const TUPLE1: u8 = 0x85;
+    pub(super) const TUPLE2: u8 = 0x86;
+    pub(super) const TUPLE3: u8 = 0x87;
+    pub(super) const LIST: u8 = b'l';
+    pub(super) const TUPLE: u8 = b't';
+    pub(super) const APPEND: u8 = b'a';
+    pub(super) const APPENDS: u8 = b'e';
+
+    // The memo.
+    pub(super) const MEMOIZE: u8 = 0x94;
+    pub(super) const PUT: u8 = b'p';
+    pub(super) const BINPUT: u8 = b'q';
+    pub(super) const LONG_BINPUT: u8 = b'r';
+    pub(super) const GET: u8 = b'g';
+    pub(super) const BINGET: u8 = b'h';
+    pub(super) const LONG_BINGET: u8 = b'j';
+
+    // Strings.
+    pub(super) const SHORT_BINSTRING: u8 = b'U';
+    pub(super) const SHORT_BINBYTES: u8 = b'C';
+    pub(super) const SHORT_BINUNICODE: u8 = 0x8c;
+    pub(super) const BINSTRING: u8 = b'T';
+    pub(super) const BINBYTES: u8 = b'B';
+    pub(super) const BINUNICODE: u8 = b'X';
+    pub(super) const STRING: u8 = b'S';
+    pub(super) const UNICODE: u8 = b'V';
+
+    // Numbers and constants.
+    pub(super) const INT: u8 = b'I';
+    pub(super) const FLOAT: u8 = b'F';
+    pub(super) const LONG: u8 = b'L';
+    pub(super) const BININT1: u8 = b'K';
+    pub(super) const BININT2: u8 = b'M';
+    pub(super) const BININT: u8 = b'J';
+    pub(super) const LONG1: u8 = 0x8a;
+    pub(super) const BINFLOAT: u8 = b'G';
+    pub(super) const NONE: u8 = b'N';
+    pub(super) const NEWTRUE: u8 = 0x88;
+    pub(super) const NEWFALSE: u8 = 0x89;
+
+    pub(super) fn pushes_string(opcode: u8) -> bool {
+        matches!(
+            opcode,
+            SHORT_BINSTRING
+                | SHORT_BINBYTES
+                | SHORT_BINUNICODE
+                | BINSTRING
+                | BINBYTES
+                | BINUNICODE
+                | STRING
+                | UNICODE
+        )
+    }
+}
 
 /// Why a client's message was rejected.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
@@ -41,8 +106,8 @@ pub(crate) enum Refusal {
 }
 
 impl From<Refusal> for io::Error {
-    fn from(refusal: Refusal) -> Self {
-        Self::new(io::ErrorKind::InvalidData, refusal)
+    fn from(error: Refusal) -> Self {
+        Self::new(io::ErrorKind::InvalidData, error)
     }
 }
 
@@ -50,38 +115,52 @@ impl From<Refusal> for io::Error {
 /// name that contains whitespace would fail validation before it reaches the `rules`, so whitespace is replaced here if
 /// a `clean` rule matches.
 pub(super) fn to_lines(pickle: &[u8], rules: &Rules, lines: &mut Vec<u8>) -> Result<(), Refusal> {
-    let (mut machine, before) = (Machine { rest: pickle, ..Machine::default() }, lines.len());
-    let metrics = machine.run()?;
-    let written = machine.items(metrics)?.iter().try_for_each(|metric| {
-        match machine.fields(*metric) {
-            Ok([name, value, time]) if memchr::memchr2(b' ', b'\t', name).is_some() && rules.cleans(name) => {
-                let name = Vec::from_iter(
-                    name.iter().map(|&byte| if matches!(byte, b' ' | b'\t') { b'_' } else { byte }),
-                );
-                write_line([&name, value, time], lines);
+    let mut decoder = Machine { rest: pickle, ..Machine::default() };
+    let metrics = decoder.run()?;
+
+    let start = lines.len();
+    for &metric in decoder.items(metrics)? {
+        match decoder.fields(metric) {
+            Ok([name, value, time]) if has_blanks(name) && rules.cleans(name) => {
+                write_line([&replace_blanks(name), value, time], lines);
             }
             Ok(fields) => write_line(fields, lines),
             // This line fails validation and becomes the item's dead letter.
-            Err(why) => writeln!(lines, "({why})").unwrap_or_default(),
+            Err(error) => _ = writeln!(lines, "({error})"),
         }
-        if lines.len() - before > LINES_BYTES_MAX { Err(Refusal::TooLong) } else { Ok(()) }
-    });
-    written.inspect_err(|_| lines.truncate(before))
+
+        if lines.len() - start > LINES_BYTES_MAX {
+            lines.truncate(start);
+            return Err(Refusal::TooLong);
+        }
+    }
+    Ok(())
+}
+
+fn has_blanks(name: &[u8]) -> bool {
+    memchr::memchr2(b' ', b'\t', name).is_some()
+}
+
+/// Replaces spaces and tabs with underscores.
+fn replace_blanks(name: &[u8]) -> Vec<u8> {
+    name.iter().map(|&byte| if matches!(byte, b' ' | b'\t') { b'_' } else { byte }).collect()
 }
 
 /// Writes one line. If a field is empty or contains whitespace or a newline, the line gets too many fields and becomes
 /// a dead letter, so one field can never be mistaken for another. Only numbers may have surrounding whitespace. Fields
 /// are written in full, so the output size limit also bounds the work.
-fn write_line(fields @ [name, ..]: [&[u8]; 3], line: &mut Vec<u8>) {
+fn write_line(fields: [&[u8]; 3], line: &mut Vec<u8>) {
+    let [name, value, time] = fields;
     if name.trim_ascii() != name {
         line.extend_from_slice(b"(space in name) ");
     }
-    for (field, end) in fields.into_iter().zip(*b"  \n") {
+
+    for (field, separator) in [(name, b' '), (value, b' '), (time, b'\n')] {
         if field.trim_ascii().is_empty() {
             line.extend_from_slice(b"(empty string)");
         }
         line.extend(field.iter().map(|&byte| if byte == b'\n' { b' ' } else { byte }));
-        line.push(end);
+        line.push(separator);
     }
 }
 
@@ -96,6 +175,7 @@ enum Value {
     Sequence(u32),
 }
 
+/// The stack machine that runs one pickle.
 #[derive(Default)]
 struct Machine<'p> {
     /// The remaining opcodes.
@@ -105,7 +185,9 @@ struct Machine<'p> {
     marks: Vec<usize>,
     /// The memoized values. The sender controls the keys.
     memo: HashMap<u32, Value>,
+    /// All strings and numbers, concatenated as text.
     texts: Vec<u8>,
+    /// The items of each list and tuple.
     sequences: Vec<Vec<Value>>,
 }
 
@@ -113,84 +195,148 @@ impl<'p> Machine<'p> {
     /// Runs the pickle, and returns the value that it builds.
     fn run(&mut self) -> Result<Value, Refusal> {
         loop {
-            match self.bytes(1)?[0] {
-                b'.' => return self.top(),
-                // PROTO and FRAME
-                0x80 => drop(self.bytes(1)?),
-                0x95 => drop(self.bytes(8)?),
-                b'(' => self.marks.push(self.stack.len()),
-                b']' | b')' => self.collect(0)?,
-                tuple @ 0x85..=0x87 => self.collect(usize::from(tuple - 0x84))?,
-                b'l' | b't' => self.since_mark().and_then(|count| self.collect(count))?,
-                b'a' => self.append(1)?,
-                b'e' => self.since_mark().and_then(|count| self.append(count))?,
-                0x94 => self.remember(self.memo.len())?,
-                put @ (b'p' | b'q' | b'r') => self.memo_key(put).and_then(|key| self.remember(key))?,
-                get @ (b'g' | b'h' | b'j') => {
-                    let key = self.memo_key(get)?;
-                    self.stack.push(*self.memo.get(&small(key)?).ok_or(Refusal::Damaged)?);
+            let opcode = self.bytes(1)?[0];
+            match opcode {
+                opcode::STOP => return self.top(),
+                // The protocol version and the frame length are not needed.
+                opcode::PROTO => _ = self.bytes(1)?,
+                opcode::FRAME => _ = self.bytes(8)?,
+
+                opcode::MARK => self.marks.push(self.stack.len()),
+                opcode::EMPTY_LIST | opcode::EMPTY_TUPLE => self.collect(0)?,
+                opcode::TUPLE1 => self.collect(1)?,
+                opcode::TUPLE2 => self.collect(2)?,
+                opcode::TUPLE3 => self.collect(3)?,
+                opcode::LIST | opcode::TUPLE => {
+                    let count = self.since_mark()?;
+                    self.collect(count)?;
                 }
-                scalar => {
-                    let start = small(self.texts.len())?;
-                    self.write_scalar(scalar)?;
-                    let kind = if b"UC\x8cTBXSV".contains(&scalar) { Value::Text } else { Value::Number };
-                    self.stack.push(kind(start, small(self.texts.len())?));
+                opcode::APPEND => self.append(1)?,
+                opcode::APPENDS => {
+                    let count = self.since_mark()?;
+                    self.append(count)?;
                 }
+
+                opcode::MEMOIZE => self.remember(self.memo.len())?,
+                opcode::PUT | opcode::BINPUT | opcode::LONG_BINPUT => {
+                    let key = self.memo_key(opcode)?;
+                    self.remember(key)?;
+                }
+                opcode::GET | opcode::BINGET | opcode::LONG_BINGET => {
+                    let key = small(self.memo_key(opcode)?)?;
+                    let value = *self.memo.get(&key).ok_or(Refusal::Damaged)?;
+                    self.stack.push(value);
+                }
+
+                _ => self.push_scalar(opcode)?,
             }
         }
     }
 
-    /// Reads the string or number argument of `instruction`, and appends it to `texts`.
-    fn write_scalar(&mut self, instruction: u8) -> Result<(), Refusal> {
-        let text = match instruction {
-            b'U' | b'C' | 0x8c => self.counted(1)?,
-            b'T' | b'B' | b'X' => self.counted(4)?,
-            b'I' => self.line()?,
-            b'F' => self.line().map(|digits| digits.strip_suffix(b".0").unwrap_or(digits))?,
-            b'L' => self.line().map(|digits| digits.strip_suffix(b"L").unwrap_or(digits))?,
-            b'N' => b"None",
-            0x88 => b"1",
-            0x89 => b"0",
-            b'S' => match self.line()? {
-                [b'\'', text @ .., b'\''] | [b'"', text @ .., b'"'] => {
-                    return unescape(text, &mut self.texts);
-                }
-                _ => return Err(Refusal::Damaged),
-            },
-            b'V' => return self.line().and_then(|text| unescape_unicode(text, &mut self.texts)),
-            b'K' => return self.unsigned(1).map(|number| self.write(number)),
-            b'M' => return self.unsigned(2).map(|number| self.write(number)),
-            b'J' => return self.bytes(4).map(|bytes| self.write_whole(bytes)),
-            0x8a => return self.counted(1).map(|bytes| self.write_whole(bytes)),
-            b'G' => return self.float(),
-            other => return Err(Refusal::Instruction(other)),
+    /// Reads the string or number argument of `opcode`, and pushes it onto the stack.
+    fn push_scalar(&mut self, opcode: u8) -> Result<(), Refusal> {
+        let start = small(self.texts.len())?;
+        let value = if opcode::pushes_string(opcode) {
+            self.decode_string(opcode)?;
+            Value::Text(start, small(self.texts.len())?)
+        } else {
+            self.decode_number(opcode)?;
+            Value::Number(start, small(self.texts.len())?)
         };
-        self.texts.extend_from_slice(text);
+
+        self.stack.push(value);
         Ok(())
     }
 
-    /// Reads a float and appends it in decimal.
-    fn float(&mut self) -> Result<(), Refusal> {
-        let number = f64::from_be_bytes(self.bytes(8)?.try_into().map_err(|_| Refusal::Damaged)?);
-        self.write(Shortest(number));
+    /// Reads the string argument of `opcode`, and appends it to `texts`.
+    fn decode_string(&mut self, opcode: u8) -> Result<(), Refusal> {
+        match opcode {
+            opcode::SHORT_BINSTRING | opcode::SHORT_BINBYTES | opcode::SHORT_BINUNICODE => {
+                let text = self.counted(1)?;
+                self.texts.extend_from_slice(text);
+            }
+            opcode::BINSTRING | opcode::BINBYTES | opcode::BINUNICODE => {
+                let text = self.counted(4)?;
+                self.texts.extend_from_slice(text);
+            }
+            opcode::STRING => match self.line()? {
+                [b'\'', text @ .., b'\''] | [b'"', text @ .., b'"'] => unescape(text, &mut self.texts)?,
+                _ => return Err(Refusal::Damaged),
+            },
+            opcode::UNICODE => {
+                let text = self.line()?;
+                unescape_unicode(text, &mut self.texts)?;
+            }
+            _ => return Err(Refusal::Instruction(opcode)),
+        }
+        Ok(())
+    }
+
+    /// Reads the number argument of `opcode`, and appends it to `texts` in decimal.
+    fn decode_number(&mut self, opcode: u8) -> Result<(), Refusal> {
+        match opcode {
+            opcode::NONE => self.texts.extend_from_slice(b"None"),
+            opcode::NEWTRUE => self.texts.extend_from_slice(b"1"),
+            opcode::NEWFALSE => self.texts.extend_from_slice(b"0"),
+
+            opcode::INT => {
+                let digits = self.line()?;
+                self.texts.extend_from_slice(digits);
+            }
+            opcode::FLOAT => {
+                let digits = self.line()?;
+                self.texts.extend_from_slice(digits.strip_suffix(b".0").unwrap_or(digits));
+            }
+            opcode::LONG => {
+                let digits = self.line()?;
+                self.texts.extend_from_slice(digits.strip_suffix(b"L").unwrap_or(digits));
+            }
+
+            opcode::BININT1 => {
+                let number = self.unsigned(1)?;
+                self.write(number);
+            }
+            opcode::BININT2 => {
+                let number = self.unsigned(2)?;
+                self.write(number);
+            }
+            opcode::BININT => {
+                let bytes = self.bytes(4)?;
+                self.write_whole(bytes);
+            }
+            opcode::LONG1 => {
+                let bytes = self.counted(1)?;
+                self.write_whole(bytes);
+            }
+            opcode::BINFLOAT => {
+                let bytes = self.bytes(8)?.try_into().map_err(|_| Refusal::Damaged)?;
+                self.write(Shortest(f64::from_be_bytes(bytes)));
+            }
+
+            _ => return Err(Refusal::Instruction(opcode)),
+        }
         Ok(())
     }
 
     /// Converts a little-endian two's complement integer to decimal and appends it.
     fn write_whole(&mut self, bytes: &[u8]) {
-        let (low, high) = bytes.split_at(bytes.len().saturating_sub(size_of::<i128>()));
-        let sign = if high.last().is_some_and(|highest| *highest >= 0x80) { -1 } else { 0 };
-        let number = high.iter().rfold(sign, |number, &byte| number << 8 | i128::from(byte));
-        match low {
-            [] => self.write(number),
-            // The low bytes are beyond the precision of a float.
-            _ => self.write(low.iter().fold(number as f64, |number, _| number * 256.0)),
+        let (low_bytes, high_bytes) = bytes.split_at(bytes.len().saturating_sub(size_of::<i128>()));
+        let is_negative = high_bytes.last().is_some_and(|byte| *byte >= 0x80);
+        let sign_extension = if is_negative { -1 } else { 0 };
+        let number = high_bytes.iter().rfold(sign_extension, |number, &byte| number << 8 | i128::from(byte));
+
+        if low_bytes.is_empty() {
+            self.write(number);
+        } else {
+            // The low bytes are beyond the precision of a float, so they only scale it.
+            let approximation = low_bytes.iter().fold(number as f64, |number, _| number * 256.0);
+            self.write(approximation);
         }
     }
 
     fn write(&mut self, number: impl std::fmt::Display) {
         // Writing to a `Vec` cannot fail.
-        write!(self.texts, "{number}").unwrap_or_default();
+        _ = write!(self.texts, "{number}");
     }
 
     fn bytes(&mut self, count: usize) -> Result<&'p [u8], Refusal> {
@@ -202,20 +348,25 @@ impl<'p> Machine<'p> {
         Ok(&self.bytes(end + 1)?[..end])
     }
 
+    /// Reads a little-endian unsigned integer of `width` bytes.
     fn unsigned(&mut self, width: usize) -> Result<usize, Refusal> {
         Ok(self.bytes(width)?.iter().rfold(0, |number, &byte| number << 8 | usize::from(byte)))
     }
 
     /// Reads a byte string with a length prefix of `width` bytes.
     fn counted(&mut self, width: usize) -> Result<&'p [u8], Refusal> {
-        self.unsigned(width).and_then(|count| self.bytes(count))
+        let count = self.unsigned(width)?;
+        self.bytes(count)
     }
 
-    fn memo_key(&mut self, instruction: u8) -> Result<usize, Refusal> {
-        match instruction {
-            b'q' | b'h' => self.unsigned(1),
-            b'r' | b'j' => self.unsigned(4),
-            _ => str::from_utf8(self.line()?).ok().and_then(|it| it.parse().ok()).ok_or(Refusal::Damaged),
+    fn memo_key(&mut self, opcode: u8) -> Result<usize, Refusal> {
+        match opcode {
+            opcode::BINPUT | opcode::BINGET => self.unsigned(1),
+            opcode::LONG_BINPUT | opcode::LONG_BINGET => self.unsigned(4),
+            _ => {
+                let digits = str::from_utf8(self.line()?).map_err(|_| Refusal::Damaged)?;
+                digits.parse().map_err(|_| Refusal::Damaged)
+            }
         }
     }
 
@@ -223,9 +374,11 @@ impl<'p> Machine<'p> {
     fn remember(&mut self, key: usize) -> Result<(), Refusal> {
         if key > MESSAGE_BYTES_MAX {
             return Err(Refusal::Damaged);
-        } else if self.memo.len() == MEMO_MAX {
+        }
+        if self.memo.len() == MEMO_MAX {
             return Err(Refusal::Form);
         }
+
         self.memo.insert(small(key)?, self.top()?);
         Ok(())
     }
@@ -236,7 +389,8 @@ impl<'p> Machine<'p> {
 
     /// Removes the last mark, and counts the values above it.
     fn since_mark(&mut self) -> Result<usize, Refusal> {
-        self.marks.pop().and_then(|mark| self.stack.len().checked_sub(mark)).ok_or(Refusal::Damaged)
+        let mark = self.marks.pop().ok_or(Refusal::Damaged)?;
+        self.stack.len().checked_sub(mark).ok_or(Refusal::Damaged)
     }
 
     fn pop(&mut self, count: usize) -> Result<Vec<Value>, Refusal> {
@@ -249,6 +403,7 @@ impl<'p> Machine<'p> {
         if self.sequences.len() == SEQUENCES_MAX {
             return Err(Refusal::Form);
         }
+
         let items = self.pop(count)?;
         self.stack.push(Value::Sequence(small(self.sequences.len())?));
         self.sequences.push(items);
@@ -291,42 +446,45 @@ fn small(index: usize) -> Result<u32, Refusal> {
 
 /// Consumes `count` hexadecimal digits from `text`.
 fn hex(text: &mut &[u8], count: usize) -> Result<u32, Refusal> {
-    let digits = text.split_off(..count).and_then(|digits| str::from_utf8(digits).ok());
-    digits.and_then(|digits| u32::from_str_radix(digits, 16).ok()).ok_or(Refusal::Damaged)
+    let digits = text.split_off(..count).ok_or(Refusal::Damaged)?;
+    let digits = str::from_utf8(digits).map_err(|_| Refusal::Damaged)?;
+    u32::from_str_radix(digits, 16).map_err(|_| Refusal::Damaged)
 }
 
 /// Decodes a Python 2 `str` in `repr` form.
-fn unescape(mut text: &[u8], into: &mut Vec<u8>) -> Result<(), Refusal> {
+fn unescape(mut text: &[u8], output: &mut Vec<u8>) -> Result<(), Refusal> {
     while let Some(&byte) = text.split_off_first() {
         match (byte, text.split_first()) {
             (b'\\', Some((&escape @ (b'x' | b'n' | b'r' | b't' | b'\\' | b'\'' | b'"'), rest))) => {
                 text = rest;
-                into.push(match escape {
+                output.push(match escape {
                     b'x' => hex(&mut text, 2)?.to_le_bytes()[0],
                     b'n' => b'\n',
                     b'r' => b'\r',
                     b't' => b'\t',
-                    itself => itself,
+                    literal => literal,
                 });
             }
-            _ => into.push(byte),
+            _ => output.push(byte),
         }
     }
     Ok(())
 }
 
 /// Reads Python's `raw-unicode-escape`: Latin-1 with `\uXXXX` and `\UXXXXXXXX`.
-fn unescape_unicode(mut text: &[u8], into: &mut Vec<u8>) -> Result<(), Refusal> {
+fn unescape_unicode(mut text: &[u8], output: &mut Vec<u8>) -> Result<(), Refusal> {
     while let Some(&byte) = text.split_off_first() {
-        let letter = match (byte, text.split_first()) {
+        let character = match (byte, text.split_first()) {
             (b'\\', Some((&escape @ (b'u' | b'U'), rest))) => {
                 text = rest;
+                let digits = if escape == b'u' { 4 } else { 8 };
+                let code_point = hex(&mut text, digits)?;
                 // A lone surrogate becomes a control character, which is invalid in a name.
-                char::from_u32(hex(&mut text, if escape == b'u' { 4 } else { 8 })?).unwrap_or('\x1a')
+                char::from_u32(code_point).unwrap_or('\x1a')
             }
             _ => char::from(byte),
         };
-        into.extend_from_slice(letter.encode_utf8(&mut [0; 4]).as_bytes());
+        output.extend_from_slice(character.encode_utf8(&mut [0; 4]).as_bytes());
     }
     Ok(())
 }
@@ -372,22 +530,23 @@ mod tests {
 
     #[test]
     fn only_the_malformed_item_is_rejected() {
-        let refused = format!("({})\n", Refusal::Form);
+        let dead_letter = format!("({})\n", Refusal::Form);
         assert_eq!(
             lines(b"]U\x01bK\x02K\x01\x87aU\x01aK\x02K\x01\x86\x86a."),
-            Ok(format!("{refused}a 1 2\n"))
+            Ok(format!("{dead_letter}a 1 2\n"))
         );
-        assert_eq!(lines(b"]NK\x02K\x01\x86\x86a.").as_ref(), Ok(&refused));
-        assert_eq!(lines(b"]q\0h\0a."), Ok(refused));
+        assert_eq!(lines(b"]NK\x02K\x01\x86\x86a.").as_ref(), Ok(&dead_letter));
+        assert_eq!(lines(b"]q\0h\0a."), Ok(dead_letter));
     }
 
     #[test]
     fn everything_else_is_rejected() {
-        let repeated = |byte| {
+        let with_repeated_name = |byte| {
             [&b"](X\0\x10\0\0"[..], &[byte; 4096], b"K\x02K\x01\x86\x86q\0", &b"h\0".repeat(1024), b"e."]
                 .concat()
         };
-        for (pickle, refusal) in [
+
+        for (pickle, error) in [
             (&b"cos\nsystem\n(S'true'\ntR."[..], Refusal::Instruction(b'c')),
             (b"\x80\x04\x8c\x02os\x8c\x06system\x93.", Refusal::Instruction(0x93)),
             (b"}.", Refusal::Instruction(b'}')),
@@ -398,21 +557,22 @@ mod tests {
             (b"]r\xff\xff\xff\xff.", Refusal::Damaged),
             (&[b')'; SEQUENCES_MAX + 1], Refusal::Form),
             (&[&b")"[..], &vec![0x94; MEMO_MAX + 1]].concat(), Refusal::Form),
-            (&repeated(b'a'), Refusal::TooLong),
-            (&repeated(b' '), Refusal::TooLong),
+            (&with_repeated_name(b'a'), Refusal::TooLong),
+            (&with_repeated_name(b' '), Refusal::TooLong),
         ] {
-            assert_eq!(lines(pickle), Err(refusal));
+            assert_eq!(lines(pickle), Err(error));
         }
     }
 
     #[test]
     fn a_high_key_costs_no_more_memory_than_a_low_one() {
-        let memo = |pickle| {
-            let mut machine = Machine { rest: pickle, ..Machine::default() };
-            machine.run().unwrap();
-            machine.memo.capacity()
+        let memo_capacity = |pickle| {
+            let mut decoder = Machine { rest: pickle, ..Machine::default() };
+            decoder.run().unwrap();
+            decoder.memo.capacity()
         };
-        assert_eq!(memo(&b"]r\0\0\x10\0j\0\0\x10\0."[..]), memo(b"]q\0h\0."));
+
+        assert_eq!(memo_capacity(&b"]r\0\0\x10\0j\0\0\x10\0."[..]), memo_capacity(b"]q\0h\0."));
     }
 
     #[test]
@@ -435,8 +595,11 @@ mod tests {
     #[test]
     fn a_clean_rule_replaces_spaces() {
         let mesh = topology::Topology::parse("mesh: m\nagents: { a: { rules: [{ clean: a** }] } }").unwrap();
-        let (rules, mut lines) = (Rules::new(&mesh.agents[0].rules), Vec::new());
+        let rules = Rules::new(&mesh.agents[0].rules);
+        let mut lines = Vec::new();
+
         to_lines(b"]U\x04a b K\x02K\x01\x86\x86aU\x03b aK\x02K\x01\x86\x86a.", &rules, &mut lines).unwrap();
+
         assert_eq!(lines, b"a_b_ 1 2\nb a 1 2\n");
     }
 }

@@ -29,9 +29,12 @@ async fn sent(path: &Path, lines: &[u8]) -> UnixStream {
 
 /// Returns everything that the agent sends before it closes the connection.
 async fn heard(mut client: UnixStream) -> String {
-    let mut said = String::new();
-    timeout(LIMIT, client.read_to_string(&mut said)).await.expect("the agent closes the connection").unwrap();
-    said
+    let mut response = String::new();
+    timeout(LIMIT, client.read_to_string(&mut response))
+        .await
+        .expect("the agent closes the connection")
+        .unwrap();
+    response
 }
 
 async fn assert_nothing_is_heard(client: &mut UnixStream) {
@@ -43,8 +46,10 @@ async fn ok_comes_once_all_lines_are_committed() {
     let mut agent = Agent::new().await;
     let path = with_socket(&mut agent, Limits::default()).await;
     assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o666);
+
     let mut client = sent(&path, b"a 1 1700000001\nb 2 1700000002\r\nlast.without.lf 3 1700000000").await;
     assert_nothing_is_heard(&mut client).await;
+
     agent.commit();
     assert_eq!(heard(client).await, "ok\n");
     assert_eq!(agent.committed().await, "a 1 1700000001\nb 2 1700000002\nlast.without.lf 3 1700000000\n");
@@ -55,24 +60,28 @@ async fn rejected_lines_are_counted_and_kept_under_the_name_of_their_user() {
     let mut agent = Agent::new().await;
     let path = with_socket(&mut agent, Limits::default()).await;
     agent.commit();
-    let said = heard(sent(&path, b"a 1 1700000001\nbad\nsensor nan 1700000001\n").await).await;
-    assert_eq!(said, "1 lines refused, the others are on disk; see `packetboat spool dead-letters`\n");
-    let troubled = agent.intake.troubled_clients().shown();
-    assert_eq!(troubled[0].client, format!("uid {}", getuid().as_raw()));
+
+    let response = heard(sent(&path, b"a 1 1700000001\nbad\nsensor nan 1700000001\n").await).await;
+
+    assert_eq!(response, "1 lines refused, the others are on disk; see `packetboat spool dead-letters`\n");
+    let client_errors = agent.intake.troubled_clients().shown();
+    assert_eq!(client_errors[0].client, format!("uid {}", getuid().as_raw()));
 }
 
 #[tokio::test]
 async fn if_a_commit_fails_the_client_gets_an_error() {
     let mut agent = Agent::new().await;
     let path = with_socket(&mut agent, Limits::default()).await;
-    let (closed, mut open) =
-        (sent(&path, b"a 1 1700000001\n").await, UnixStream::connect(&path).await.unwrap());
+    let closed = sent(&path, b"a 1 1700000001\n").await;
+    let mut open = UnixStream::connect(&path).await.unwrap();
     open.write_all(b"b 1 1700000001\n").await.unwrap();
     assert_nothing_is_heard(&mut open).await;
+
     agent.fail();
+
     for client in [closed, open] {
-        let said = heard(client).await;
-        assert!(said.starts_with("error: the lines were not committed: "), "{said}");
+        let response = heard(client).await;
+        assert!(response.starts_with("error: the lines were not committed: "), "{response}");
     }
 }
 
@@ -80,13 +89,16 @@ async fn if_a_commit_fails_the_client_gets_an_error() {
 async fn when_the_agent_stops_only_half_closed_connections_get_ok() {
     let mut agent = Agent::new().await;
     let path = with_socket(&mut agent, Limits::default()).await;
-    let (closed, mut open) =
-        (sent(&path, b"a 1 1700000001\n").await, UnixStream::connect(&path).await.unwrap());
+    let closed = sent(&path, b"a 1 1700000001\n").await;
+    let mut open = UnixStream::connect(&path).await.unwrap();
     open.write_all(b"b 1 1700000001\nunfinished").await.unwrap();
     assert_nothing_is_heard(&mut open).await;
+
     agent.stop.cancel();
     agent.commit();
-    assert_eq!([heard(closed).await, heard(open).await], ["ok\n", "error: the agent is shutting down\n"]);
+
+    assert_eq!(heard(closed).await, "ok\n");
+    assert_eq!(heard(open).await, "error: the agent is shutting down\n");
     assert!(!path.exists());
 }
 
@@ -96,9 +108,11 @@ async fn a_client_whose_lines_are_not_read_gets_an_error() {
     let mut agent = Agent::with(Limits::default(), Some(1));
     agent.commit_until_full().await;
     let path = with_socket(&mut agent, Limits { connections: 1, ..Limits::default() }).await;
+
     let mut first = sent(&path, b"a 1 1700000001\n").await;
     assert_nothing_is_heard(&mut first).await;
     assert_eq!(heard(sent(&path, b"").await).await, "error: the connection limit of 1 has been reached\n");
+
     agent.stop.cancel();
     assert_eq!(heard(first).await, "error: the agent is shutting down\n");
     assert_eq!(agent.committed().await, "");
@@ -108,14 +122,17 @@ async fn a_client_whose_lines_are_not_read_gets_an_error() {
 async fn only_the_socket_of_a_dead_process_is_replaced() {
     let dir = TempDir::new().unwrap();
     let path = dir.path().join("edge.sock");
-    let other = UnixListener::bind(&path).unwrap();
+
+    let other_listener = UnixListener::bind(&path).unwrap();
     let error = UnixSocket::bind(&path).await.unwrap_err();
-    let own = i32::try_from(std::process::id()).unwrap();
-    assert!(matches!(error, UnixSocketError::InUse { process: Some(id), .. } if id == own), "{error}");
-    drop(other);
+    let own_pid = i32::try_from(std::process::id()).unwrap();
+    assert!(matches!(error, UnixSocketError::InUse { process: Some(id), .. } if id == own_pid), "{error}");
+
+    drop(other_listener);
     assert!(path.exists(), "a socket outlives its process");
     drop(UnixSocket::bind(&path).await.unwrap());
     assert!(!path.exists());
+
     fs::write(&path, "precious").unwrap();
     let error = UnixSocket::bind(&path).await.unwrap_err();
     assert!(matches!(error, UnixSocketError::NoSocket(_)), "{error}");

@@ -24,8 +24,7 @@ use forwarder::Clock;
 use forwarder::stomp::DRAINED;
 use futures_util::TryStreamExt as _;
 use line::unfinished::Unfinished;
-use line::{Checked, Refused};
-use line::{Input, Sender};
+use line::{Checked, Input, Refused, Sender};
 use percent_encoding::percent_decode_str;
 use spool::CommitError;
 use tokio::io::{AsyncBufRead, AsyncRead, AsyncReadExt as _, copy_buf, sink};
@@ -87,6 +86,7 @@ pub(crate) struct HttpClient {
     pub(crate) names: Arc<[String]>,
 }
 
+/// The state that all requests of a listener share.
 #[derive(Clone)]
 struct Shared {
     backend: watch::Receiver<Backend>,
@@ -131,7 +131,10 @@ pub(crate) enum PostError {
 
 impl From<Denied> for PostError {
     fn from(denied: Denied) -> Self {
-        if denied == Denied::Anonymous { Self::Anonymous } else { Self::Denied(denied) }
+        match denied {
+            Denied::Anonymous => Self::Anonymous,
+            _ => Self::Denied(denied),
+        }
     }
 }
 
@@ -158,37 +161,44 @@ impl IntoResponse for PostError {
 }
 
 /// Builds an error response, with the header that its status code requires.
-pub(super) fn refusal(status: StatusCode, why: &impl Display) -> Response {
-    let mut answer = (status, format!("{why}\n")).into_response();
+pub(super) fn refusal(status: StatusCode, reason: &impl Display) -> Response {
+    let mut response = (status, format!("{reason}\n")).into_response();
+
     let (name, value) = match status {
         StatusCode::UNAUTHORIZED => (header::WWW_AUTHENTICATE, "Basic realm=\"packetboat\""),
         StatusCode::METHOD_NOT_ALLOWED => (header::ALLOW, "POST"),
         StatusCode::SERVICE_UNAVAILABLE | StatusCode::TOO_MANY_REQUESTS => {
             (header::RETRY_AFTER, RETRY_SECONDS)
         }
-        _ => return answer,
+        _ => return response,
     };
-    answer.headers_mut().insert(name, header::HeaderValue::from_static(value));
-    answer
+    response.headers_mut().insert(name, header::HeaderValue::from_static(value));
+    response
 }
 
 /// Returns the listener's HTTP service.
 pub(crate) fn service(backend: watch::Receiver<Backend>, clients: Clients, clock: Clock) -> Router {
-    let (gzip_memory, zstd_memory) = (Budget::new(GZIP_BYTES_ALL), Budget::new(ZSTD_BYTES_ALL));
-    Router::new().fallback(answer).with_state(Shared { backend, clients, gzip_memory, zstd_memory, clock })
+    let state = Shared {
+        backend,
+        clients,
+        gzip_memory: Budget::new(GZIP_BYTES_ALL),
+        zstd_memory: Budget::new(ZSTD_BYTES_ALL),
+        clock,
+    };
+    Router::new().fallback(answer).with_state(state)
 }
 
 async fn answer(
-    State(shared): State<Shared>,
+    State(state): State<Shared>,
     Extension(client): Extension<HttpClient>,
     request: Request,
 ) -> Result<Response, PostError> {
     let (head, mut body) = head_and_body(request);
-    let taken = take(&shared, client, &head, &mut body).await;
-    if taken.is_err() {
+    let result = take(&state, client, &head, &mut body).await;
+    if result.is_err() {
         read_on(&head, &mut body).await;
     }
-    taken
+    result
 }
 
 pub(super) fn head_and_body(request: Request) -> (Parts, impl AsyncBufRead + Unpin + Send) {
@@ -204,8 +214,9 @@ pub(super) async fn read_on(head: &Parts, body: &mut (impl AsyncBufRead + Unpin)
     }
 }
 
+/// Ingests the body chunk by chunk, and returns the receipt.
 async fn take(
-    shared: &Shared,
+    state: &Shared,
     client: HttpClient,
     head: &Parts,
     body: &mut (impl AsyncBufRead + Unpin + Send),
@@ -214,54 +225,73 @@ async fn take(
     if head.method != Method::POST && head.method != Method::PUT {
         return Err(PostError::Method);
     }
-    let decoded = decoded(shared, client.address, &head.headers, body);
-    let way = (Input::Post, head.uri.path());
-    let mut post = PostRequest::open(&shared.backend, &shared.clients, client, way, &head.headers).await?;
-    let (mut body, _memory) = decoded.await?;
-    let (mut unfinished, mut turn) = (Unfinished::default(), Turn::default());
+
+    let address = client.address;
+    let mut request = PostRequest::open(
+        &state.backend,
+        &state.clients,
+        client,
+        Input::Post,
+        head.uri.path(),
+        &head.headers,
+    )
+    .await?;
+    let (mut body, _decoder_memory) = decoded(state, address, &head.headers, body).await?;
+
+    let mut partial_line = Unfinished::default();
+    let mut yield_budget = Turn::default();
     loop {
-        let mut read = Vec::new();
-        unfinished.continue_in(&mut read);
-        let is_end = read_some(&mut body, &mut read).await?;
-        let (now_seconds, mut checked) = (shared.clock.now_seconds(), Checked::default());
-        unfinished.check(&read, now_seconds, &mut checked);
+        let mut chunk = Vec::new();
+        partial_line.continue_in(&mut chunk);
+        let is_end = read_some(&mut body, &mut chunk).await?;
+
+        let now_seconds = state.clock.now_seconds();
+        let mut lines = Checked::default();
+        partial_line.check(&chunk, now_seconds, &mut lines);
         if is_end {
             // The body is complete, so its last line is, too.
-            line::check(&unfinished.finish(), now_seconds, &mut checked);
+            line::check(&partial_line.finish(), now_seconds, &mut lines);
         }
+
         // The rate limit delays only further lines, not the receipt for earlier lines.
-        if let Some(until) = post.slowed_until.filter(|_| !checked.is_empty()) {
-            sleep_until(until).await;
+        if let Some(throttled_until) = request.slowed_until
+            && !lines.is_empty()
+        {
+            sleep_until(throttled_until).await;
         }
-        post.take(&mut checked, is_end).await?;
+
+        request.take(&mut lines, is_end).await?;
         if is_end {
-            return Ok(post.posted.answer());
+            return Ok(request.posted.answer());
         }
-        turn.processed(read.len()).await;
+        yield_budget.processed(chunk.len()).await;
     }
 }
 
 /// Returns the decompressed body and the decoder's memory reservation. Supports concatenated gzip members.
 async fn decoded<'a>(
-    shared: &Shared,
+    state: &Shared,
     client: IpAddr,
     headers: &HeaderMap,
     body: &'a mut (impl AsyncBufRead + Unpin + Send),
 ) -> Result<(Pin<Box<dyn AsyncRead + Send + 'a>>, Option<Share>), PostError> {
     let encoding = headers.get(header::CONTENT_ENCODING).map_or(&b"identity"[..], HeaderValue::as_bytes);
     let client = with_a_share(client);
+
     match &*encoding.to_ascii_lowercase() {
         b"identity" => Ok((Box::pin(body), None)),
         b"gzip" | b"x-gzip" => {
-            let memory = timeout(DECODER_WAIT, shared.gzip_memory.wait_for(client, GZIP_BYTES)).await;
+            let memory = timeout(DECODER_WAIT, state.gzip_memory.wait_for(client, GZIP_BYTES)).await;
             let memory = memory.map_err(|_| PostError::NoDecoder("gzip"))?;
+
             let mut decoder = GzipDecoder::new(body);
             decoder.multiple_members(true);
             Ok((Box::pin(decoder), Some(memory)))
         }
         b"zstd" => {
-            let memory = timeout(DECODER_WAIT, shared.zstd_memory.wait_for(client, ZSTD_BYTES)).await;
+            let memory = timeout(DECODER_WAIT, state.zstd_memory.wait_for(client, ZSTD_BYTES)).await;
             let memory = memory.map_err(|_| PostError::NoDecoder("zstd"))?;
+
             let mut decoder = ZstdDecoder::new_for_http(body);
             decoder.multiple_members(true);
             Ok((Box::pin(decoder), Some(memory)))
@@ -273,11 +303,14 @@ async fn decoded<'a>(
 /// Reads the next chunk of `body`. Returns whether the body has ended.
 pub(super) async fn read_some(
     body: &mut (impl AsyncRead + Unpin),
-    into: &mut Vec<u8>,
+    buffer: &mut Vec<u8>,
 ) -> Result<bool, PostError> {
-    into.reserve(READ_BYTES);
-    let read = timeout(SILENCE_MAX, body.read_buf(into)).await.map_err(|_| PostError::Silent)?;
-    Ok(read.map_err(PostError::Body)? == 0)
+    buffer.reserve(READ_BYTES);
+    match timeout(SILENCE_MAX, body.read_buf(buffer)).await {
+        Ok(Ok(bytes)) => Ok(bytes == 0),
+        Ok(Err(error)) => Err(PostError::Body(error)),
+        Err(_) => Err(PostError::Silent),
+    }
 }
 
 /// A request that was admitted.
@@ -300,18 +333,21 @@ pub(crate) struct PostRequest {
 impl PostRequest {
     /// Authenticates the sender, and checks that the spool is accepting metrics for the queue.
     pub(super) async fn open(
-        current: &watch::Receiver<Backend>,
+        backend_updates: &watch::Receiver<Backend>,
         clients: &Clients,
         client: HttpClient,
-        (input, path): (Input, &str),
+        input: Input,
+        path: &str,
         headers: &HeaderMap,
     ) -> Result<Self, PostError> {
         if headers.contains_key(header::ORIGIN) {
             return Err(PostError::WebPage);
         }
+
         let mut permit = clients.enter(client.address, input).map_err(PostError::TooMany)?;
-        let mut current = current.clone();
-        let backend = current.borrow_and_update().clone();
+        let mut backend_updates = backend_updates.clone();
+        let backend = backend_updates.borrow_and_update().clone();
+
         let (login, passcode) = credentials(headers).unzip();
         let claim = Claim {
             login: login.as_deref(),
@@ -319,21 +355,26 @@ impl PostRequest {
             certificate_names: &client.names,
             peer: client.address,
         };
-        let admission = backend.users.admit(claim).await.map_err(|denied| {
-            if denied != Denied::Anonymous {
-                clients.refused_login();
-                backend.intake.troubled_clients().session_refused(client.address, &denied.to_string());
+        let admission = match backend.users.admit(claim).await {
+            Ok(admission) => admission,
+            Err(error) => {
+                if error != Denied::Anonymous {
+                    clients.refused_login();
+                    backend.intake.troubled_clients().session_refused(client.address, &error.to_string());
+                }
+                return Err(error.into());
             }
-            PostError::from(denied)
-        })?;
+        };
+
         let queue = backend.queue(path, &admission.permissions)?;
         if backend.intake.full().has(&queue) {
             return Err(PostError::Full);
         }
+
         Ok(Self {
             from: Sender { input, peer: client.address.to_canonical().to_string().into() },
             slowed_until: permit.sent(0, Instant::now()),
-            current,
+            current: backend_updates,
             intake: backend.intake,
             client,
             admission,
@@ -354,12 +395,13 @@ impl PostRequest {
         self.slowed_until = self.permit.sent(metrics, Instant::now());
     }
 
-    /// Ingests the lines of one body chunk, and clears `checked`. After the last chunk, all lines are on disk.
-    async fn take(&mut self, checked: &mut Checked, is_last: bool) -> Result<(), PostError> {
-        if !checked.is_empty() {
-            self.count(checked.line_count());
-            self.hand_over(checked).await?;
+    /// Ingests the lines of one body chunk, and clears `lines`. After the last chunk, all lines are on disk.
+    async fn take(&mut self, lines: &mut Checked, is_last: bool) -> Result<(), PostError> {
+        if !lines.is_empty() {
+            self.count(lines.line_count());
+            self.hand_over(lines).await?;
         }
+
         self.pieces += 1;
         if is_last || self.pieces.is_multiple_of(PIECES_AT_ONCE) {
             std::mem::take(&mut self.posted.pending).committed().await?;
@@ -368,22 +410,26 @@ impl PostRequest {
     }
 
     /// Waits for free space in the spool, then rechecks the user and queue if there has been a reload or a drain.
-    pub(super) async fn room(&mut self, patience: Duration) -> Result<(), PostError> {
-        let room = timeout(patience, self.intake.room(&self.queue)).await;
+    pub(super) async fn room(&mut self, max_wait: Duration) -> Result<(), PostError> {
+        let has_capacity = timeout(max_wait, self.intake.room(&self.queue)).await.is_ok();
+
         if self.current.has_changed().unwrap_or_default() {
             let backend = self.current.borrow_and_update().clone();
             self.admission = backend.users.admit_again(&self.admission, &self.client.names).await?;
             self.queue = backend.queue(&self.path, &self.admission.permissions)?;
         }
-        room.map_err(|_| PostError::Full)
+
+        if has_capacity { Ok(()) } else { Err(PostError::Full) }
     }
 
     /// Passes lines to the intake once the spool has free space.
-    async fn hand_over(&mut self, checked: &mut Checked) -> Result<(), PostError> {
+    async fn hand_over(&mut self, lines: &mut Checked) -> Result<(), PostError> {
         self.room(FULL_MAX).await?;
-        self.admission.permissions.refuse_names(checked, 0);
-        self.posted.note(checked);
-        let pending = self.intake.take(&self.from, &self.queue, checked).await;
+
+        self.admission.permissions.refuse_names(lines, 0);
+        self.posted.note(lines);
+
+        let pending = self.intake.take(&self.from, &self.queue, lines).await;
         self.posted.over_limit += pending.over_limit;
         self.posted.pending.add(pending);
         Ok(())
@@ -396,32 +442,48 @@ impl Backend {
         if self.is_draining {
             return Err(PostError::Drained);
         }
-        let name = percent_decode_str(path).collect::<Vec<u8>>();
-        // A path always starts with a slash, but a queue name need not.
-        let names = [path.as_bytes(), &name, name.get(1..).unwrap_or_default()];
-        let find = |name| self.queues.iter().find(|queue| queue.as_bytes() == name);
-        let place = if path == "/" { self.queues.first() } else { names.into_iter().find_map(find) };
-        let queue = place.ok_or_else(|| {
-            let paths =
-                self.queues.iter().map(|queue| format!("/{}", queue.strip_prefix('/').unwrap_or(queue)));
-            PostError::NoQueue(Visible(&name).to_string(), paths.collect::<Vec<_>>().join(", "))
-        })?;
-        if permissions.may_send(queue) {
-            return Ok(queue.clone());
+
+        let name: Vec<u8> = percent_decode_str(path).collect();
+        let Some(queue) = self.find_queue(path, &name) else {
+            let valid_paths: Vec<_> = self
+                .queues
+                .iter()
+                .map(|queue| format!("/{}", queue.strip_prefix('/').unwrap_or(queue)))
+                .collect();
+            return Err(PostError::NoQueue(Visible(&name).to_string(), valid_paths.join(", ")));
+        };
+
+        if !permissions.may_send(queue) {
+            let login = permissions.login().unwrap_or_default().to_owned();
+            return Err(PostError::NotAllowed(login, queue.clone()));
         }
-        let login = permissions.login().unwrap_or_default().to_owned();
-        Err(PostError::NotAllowed(login, queue.clone()))
+        Ok(queue.clone())
+    }
+
+    /// Finds the queue that `path` names, either as written or percent-decoded.
+    fn find_queue(&self, path: &str, decoded_path: &[u8]) -> Option<&String> {
+        if path == "/" {
+            return self.queues.first();
+        }
+
+        // A path always starts with a slash, but a queue name need not.
+        let without_slash = decoded_path.get(1..).unwrap_or_default();
+        let candidates = [path.as_bytes(), decoded_path, without_slash];
+        candidates.into_iter().find_map(|name| self.queues.iter().find(|queue| queue.as_bytes() == name))
     }
 }
 
 /// Returns the Basic authentication login and passcode.
 fn credentials(headers: &HeaderMap) -> Option<(Vec<u8>, Vec<u8>)> {
     let value = headers.get(header::AUTHORIZATION)?.to_str().ok()?;
-    let (scheme, encoded) = value.split_once(' ')?;
-    let decoded =
-        BASE64_STANDARD.decode(encoded.trim()).ok().filter(|_| scheme.eq_ignore_ascii_case("basic"))?;
-    let colon = decoded.iter().position(|&byte| byte == b':')?;
-    Some((decoded[..colon].to_vec(), decoded[colon + 1..].to_vec()))
+    let (scheme, token) = value.split_once(' ')?;
+    if !scheme.eq_ignore_ascii_case("basic") {
+        return None;
+    }
+
+    let pair = BASE64_STANDARD.decode(token.trim()).ok()?;
+    let colon = pair.iter().position(|&byte| byte == b':')?;
+    Some((pair[..colon].to_vec(), pair[colon + 1..].to_vec()))
 }
 
 /// The results of a request so far.
@@ -437,11 +499,12 @@ pub(super) struct Posted {
 }
 
 impl Posted {
-    pub(super) fn note(&mut self, checked: &Checked) {
-        self.accepted += u64::from(checked.count());
-        self.refused += checked.refused_count();
-        let room = REFUSED_QUOTED - self.quoted.len();
-        self.quoted.extend(checked.refused.iter().take(room).cloned());
+    pub(super) fn note(&mut self, lines: &Checked) {
+        self.accepted += u64::from(lines.count());
+        self.refused += lines.refused_count();
+
+        let missing_examples = REFUSED_QUOTED - self.quoted.len();
+        self.quoted.extend(lines.refused.iter().take(missing_examples).cloned());
     }
 
     /// Reports the number of rejected lines, with examples. Returns an empty string if there are none.
@@ -450,6 +513,7 @@ impl Posted {
         if self.refused == 0 {
             return text;
         }
+
         // Writing into a String cannot fail.
         _ = writeln!(text, "{} lines rejected, such as:", self.refused);
         for Refused { reason, line } in &self.quoted {
@@ -461,9 +525,10 @@ impl Posted {
 
     /// Builds the response. It is a client error if every line was rejected.
     fn answer(&self) -> Response {
-        let (accepted, refused) =
-            (self.accepted.saturating_sub(self.over_limit), self.refused + self.over_limit);
-        let mut text = format!("{accepted} metrics accepted\n{}", self.refusals());
+        let accepted_lines = self.accepted.saturating_sub(self.over_limit);
+        let rejected_lines = self.refused + self.over_limit;
+
+        let mut text = format!("{accepted_lines} metrics accepted\n{}", self.refusals());
         if self.over_limit > 0 {
             _ = writeln!(
                 text,
@@ -471,10 +536,11 @@ impl Posted {
                 self.over_limit
             );
         }
-        if refused == 0 {
+
+        if rejected_lines == 0 {
             return text.into_response();
         }
-        let status = if accepted == 0 { StatusCode::BAD_REQUEST } else { StatusCode::OK };
-        (status, [(REFUSED_LINES, refused.to_string())], text).into_response()
+        let status = if accepted_lines == 0 { StatusCode::BAD_REQUEST } else { StatusCode::OK };
+        (status, [(REFUSED_LINES, rejected_lines.to_string())], text).into_response()
     }
 }

@@ -1,4 +1,4 @@
-//! Ingests Prometheus remote write 1.0 and 2.0. A request is committed atomically, as pieces that keep the request
+//! Ingests Prometheus remote write 1.0 and 2.0. A request is committed atomically, as chunks that keep the request
 //! format; see [`forwarder::remote_write`]. Logins, queues and reloads work as in [`post`](super::post).
 
 mod head;
@@ -99,12 +99,8 @@ impl IntoResponse for WriteError {
 
 /// Returns the listener's HTTP service.
 pub(crate) fn service(backend: watch::Receiver<Backend>, clients: Clients) -> Router {
-    Router::new().fallback(answer).with_state(RequestPipeline::new(
-        Input::RemoteWrite,
-        backend,
-        clients,
-        PATIENCE,
-    ))
+    let pipeline = RequestPipeline::new(Input::RemoteWrite, backend, clients, PATIENCE);
+    Router::new().fallback(answer).with_state(pipeline)
 }
 
 async fn answer(
@@ -114,16 +110,18 @@ async fn answer(
 ) -> Result<Response, WriteError> {
     let (head, mut body) = post::head_and_body(request);
     let address = client.address;
-    let taken = take(&pipeline, client, &head, &mut body).await;
-    if let Err(error) = &taken {
+
+    let result = take(&pipeline, client, &head, &mut body).await;
+    if let Err(error) = &result {
         if error.is_trouble() {
             pipeline.note_trouble(address, &format!("remote write: {error}"));
         }
         post::read_on(&head, &mut body).await;
     }
-    taken
+    result
 }
 
+/// Reads, validates and commits a request, and returns the receipt.
 async fn take(
     pipeline: &RequestPipeline,
     client: HttpClient,
@@ -133,22 +131,32 @@ async fn take(
     if head.method != Method::POST {
         return Err(WriteError::Method);
     }
-    let said = Head::read(head)?;
-    let queue = head.uri.path().strip_prefix(PATH).map(|rest| if rest.is_empty() { "/" } else { rest });
+    let write_head = Head::read(head)?;
+    let queue = match head.uri.path().strip_prefix(PATH) {
+        Some("") => "/",
+        Some(queue) => queue,
+        None => head.uri.path(),
+    };
+
     let address = client.address;
-    let mut post = pipeline.open(client, queue.unwrap_or(head.uri.path()), &head.headers).await?;
-    let (message, memory) = read_message(pipeline, address, said.compression, body).await?;
-    let intake = post.intake.clone();
-    let routing = pipeline.routing(&mut post, &intake).await?;
-    let sender = pipeline.hash((address, head.headers.get(header::USER_AGENT), post.permissions().login()));
-    let cut = at_length(message.len() > QUICK_BYTES, || {
-        cut(pipeline, (&post, &routing), &said, sender, &message, memory)
+    let mut request = pipeline.open(client, queue, &head.headers).await?;
+    let (message, memory) = read_message(pipeline, address, write_head.compression, body).await?;
+
+    let intake = request.intake.clone();
+    let routing = pipeline.routing(&mut request, &intake).await?;
+    let user_agent = head.headers.get(header::USER_AGENT);
+    let sender_hash = pipeline.hash((address, user_agent, request.permissions().login()));
+    let sealed_request = at_length(message.len() > QUICK_BYTES, || {
+        cut(pipeline, &request, &routing, &write_head, sender_hash, &message, memory)
     })?;
-    let hash =
-        pipeline.hash((sender, head.uri.path_and_query().map(|it| it.as_str()), &said.tenant, message));
-    let answer = receipt(&cut);
-    pipeline.commit(&mut post, routing, hash, cut).await?;
-    Ok(answer)
+
+    // Hashing consumes the message, which frees it before the wait for the commit.
+    let target = head.uri.path_and_query().map(|target| target.as_str());
+    let request_hash = pipeline.hash((sender_hash, target, &write_head.tenant, message));
+
+    let response = receipt(&sealed_request);
+    pipeline.commit(&mut request, routing, request_hash, sealed_request).await?;
+    Ok(response)
 }
 
 /// Reads and decompresses the body. Returns the message and its memory reservation.
@@ -158,71 +166,92 @@ async fn read_message(
     compression: Compression,
     body: &mut (impl AsyncRead + Unpin),
 ) -> Result<(Vec<u8>, Share), WriteError> {
-    let (compressed, _body_memory) = pipeline.read_whole(client, body).await?;
-    let bytes = match compression {
-        Compression::Snappy => snap::raw::decompress_len(&compressed).map_err(|_| WriteError::Snappy)?,
+    let (compressed_body, _body_memory) = pipeline.read_whole(client, body).await?;
+
+    let message_bytes = match compression {
+        Compression::Snappy => snap::raw::decompress_len(&compressed_body).map_err(|_| WriteError::Snappy)?,
         Compression::Zstd => {
-            match zstd::zstd_safe::get_frame_content_size(&compressed).map_err(|_| WriteError::Zstd)? {
-                Some(bytes) => usize::try_from(bytes).unwrap_or(usize::MAX),
+            match zstd::zstd_safe::get_frame_content_size(&compressed_body).map_err(|_| WriteError::Zstd)? {
+                Some(message_bytes) => usize::try_from(message_bytes).unwrap_or(usize::MAX),
                 None => BODY_BYTES_MAX,
             }
         }
     };
-    if bytes > BODY_BYTES_MAX {
+    if message_bytes > BODY_BYTES_MAX {
         return Err(PipelineError::TooLarge.into());
     }
-    let memory = pipeline.memory(client, memory_for(bytes)).await?;
-    let message = at_length(bytes > QUICK_BYTES, || match compression {
+
+    let memory = pipeline.memory(client, memory_for(message_bytes)).await?;
+    let message = at_length(message_bytes > QUICK_BYTES, || match compression {
         Compression::Snappy => {
-            snap::raw::Decoder::new().decompress_vec(&compressed).map_err(|_| WriteError::Snappy)
+            snap::raw::Decoder::new().decompress_vec(&compressed_body).map_err(|_| WriteError::Snappy)
         }
-        Compression::Zstd => zstd::bulk::decompress(&compressed, bytes).map_err(|_| WriteError::Zstd),
-    });
-    Ok((message?, memory))
+        Compression::Zstd => {
+            zstd::bulk::decompress(&compressed_body, message_bytes).map_err(|_| WriteError::Zstd)
+        }
+    })?;
+    Ok((message, memory))
 }
 
-/// Returns the memory needed for a message of `bytes` bytes, its symbol table, and its pieces at typical compression.
+/// Returns the memory needed for a message of `bytes` bytes, its symbol table, and its chunks at typical compression.
 fn memory_for(bytes: usize) -> usize {
-    bytes + Message::memory_for(bytes) + bytes / 4
+    bytes + Message::memory_for(bytes) + pipeline::expected_chunk_bytes(bytes)
 }
 
-/// Validates a `message` and splits it into compressed pieces.
+/// Validates a `message` and splits it into compressed chunks.
 fn cut(
     pipeline: &RequestPipeline,
-    (post, routing): (&PostRequest, &Routing<'_>),
+    request: &PostRequest,
+    routing: &Routing<'_>,
     head: &Head,
-    sender: u64,
+    sender_hash: u64,
     message: &[u8],
     memory: Share,
 ) -> Result<Cut, PipelineError> {
     let mut items = Message::new(message, head.version)?;
-    let mut next = items.next_item()?;
-    let replica =
-        if let Some(Item::Series(first)) = &next { head::replica(&first.labels) } else { Vec::new() };
-    let (id, is_version_2) = (pipeline.hash((sender, replica)), head.version == Version::Two);
-    let sender = Sender { id, is_version_2, tenant: head.tenant.clone() };
-    let mut cutting = Cutting::new(post, routing, sender, memory, message.len());
-    while let Some(mut item) = next {
+    let mut next_item = items.next_item()?;
+
+    let replica_labels = match &next_item {
+        Some(Item::Series(first_series)) => head::replica(&first_series.labels),
+        _ => Vec::new(),
+    };
+    let sender = Sender {
+        id: pipeline.hash((sender_hash, replica_labels)),
+        is_version_2: head.version == Version::Two,
+        tenant: head.tenant.clone(),
+    };
+
+    let mut sealer = Cutting::new(request, routing, sender, memory, message.len());
+    while let Some(mut item) = next_item {
         if let Item::Series(series) = &mut item {
             head.add_labels(&mut series.labels);
         }
-        cutting.add(item)?;
-        next = if head.extra_labels.is_empty() { None } else { items.next_item()? };
+        sealer.add(item)?;
+
+        // Without extra labels, the remaining items need no change and can take the fast path.
+        if head.extra_labels.is_empty() {
+            break;
+        }
+        next_item = items.next_item()?;
     }
-    cutting.add_all(items, |_| ())?;
-    cutting.finish()
+
+    sealer.add_all(items, |_| ())?;
+    sealer.finish()
 }
 
 /// Builds the response to send after the commit. It reports success only if all samples are on disk.
-fn receipt(cut @ Cut { taken, .. }: &Cut) -> Response {
-    let written = [
-        ("x-prometheus-remote-write-samples-written", HeaderValue::from(taken.floats)),
-        ("x-prometheus-remote-write-histograms-written", HeaderValue::from(taken.histograms)),
-        ("x-prometheus-remote-write-exemplars-written", HeaderValue::from(taken.exemplars)),
+fn receipt(request: &Cut) -> Response {
+    let stats = &request.taken;
+    let headers = [
+        ("x-prometheus-remote-write-samples-written", HeaderValue::from(stats.floats)),
+        ("x-prometheus-remote-write-histograms-written", HeaderValue::from(stats.histograms)),
+        ("x-prometheus-remote-write-exemplars-written", HeaderValue::from(stats.exemplars)),
     ];
-    if taken.refused.refused_count() == 0 {
-        return (StatusCode::NO_CONTENT, written).into_response();
+
+    if stats.refused.refused_count() == 0 {
+        return (StatusCode::NO_CONTENT, headers).into_response();
     }
-    let text = format!("{}; {} samples accepted\n", cut.refusals(), taken.floats + taken.histograms);
-    (StatusCode::BAD_REQUEST, written, text).into_response()
+
+    let text = format!("{}; {} samples accepted\n", request.refusals(), stats.floats + stats.histograms);
+    (StatusCode::BAD_REQUEST, headers, text).into_response()
 }

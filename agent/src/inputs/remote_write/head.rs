@@ -15,6 +15,7 @@ pub(super) enum Compression {
     Zstd,
 }
 
+/// What the headers and URL of a remote write request declare.
 #[derive(Debug)]
 pub(super) struct Head {
     pub(super) version: Version,
@@ -26,38 +27,49 @@ pub(super) struct Head {
 }
 
 impl Head {
-    pub(super) fn read(Parts { headers, uri, .. }: &Parts) -> Result<Self, WriteError> {
-        let compression = match headers
-            .get(header::CONTENT_ENCODING)
-            .map(|it| it.as_bytes().to_ascii_lowercase())
-            .as_deref()
-        {
+    pub(super) fn read(head: &Parts) -> Result<Self, WriteError> {
+        let Parts { headers, uri, .. } = head;
+
+        let encoding =
+            headers.get(header::CONTENT_ENCODING).map(|value| value.as_bytes().to_ascii_lowercase());
+        let compression = match encoding.as_deref() {
             None | Some(b"snappy") => Compression::Snappy,
             Some(b"zstd") => Compression::Zstd,
             Some(_) => return Err(WriteError::Encoding),
         };
         let tenant = super::pipeline::tenant(headers)?;
-        let extra =
-            uri.query().unwrap_or_default().split('&').filter_map(|it| it.strip_prefix("extra_label="));
-        let extra_labels = extra.map(extra_label).collect::<Option<_>>().ok_or(WriteError::ExtraLabel)?;
+
+        let mut extra_labels = Vec::new();
+        for parameter in uri.query().unwrap_or_default().split('&') {
+            if let Some(text) = parameter.strip_prefix("extra_label=") {
+                extra_labels.push(extra_label(text).ok_or(WriteError::ExtraLabel)?);
+            }
+        }
+
         Ok(Self { version: version(headers)?, compression, tenant, extra_labels })
     }
 
     /// Adds the extra labels to the sorted `labels` of a series, replacing labels with the same name.
     pub(super) fn add_labels<'a>(&'a self, labels: &mut Vec<Label<'a>>) {
         for (name, value) in &self.extra_labels {
-            labels.retain(|(known, _)| known != name);
+            labels.retain(|(other_name, _)| other_name != name);
             if !value.is_empty() {
-                labels.insert(labels.partition_point(|(known, _)| *known < &name[..]), (name, value));
+                let index = labels.partition_point(|(other_name, _)| *other_name < &name[..]);
+                labels.insert(index, (name, value));
             }
         }
     }
 }
 
+/// Parses a URL-encoded `NAME=VALUE`.
 fn extra_label(text: &str) -> Option<(Vec<u8>, Vec<u8>)> {
     let text = text.replace('+', " ");
     let text = percent_decode_str(&text).decode_utf8().ok()?;
-    let (name, value) = text.split_once('=').filter(|(name, _)| !name.is_empty())?;
+
+    let (name, value) = text.split_once('=')?;
+    if name.is_empty() {
+        return None;
+    }
     Some((name.into(), value.into()))
 }
 
@@ -65,10 +77,14 @@ fn extra_label(text: &str) -> Option<(Vec<u8>, Vec<u8>)> {
 fn version(headers: &HeaderMap) -> Result<Version, WriteError> {
     let Some(content_type) = headers.get(header::CONTENT_TYPE) else { return Ok(Version::One) };
     let mut parts = content_type.to_str().unwrap_or_default().split(';').map(str::trim);
-    if !parts.next().is_some_and(|it| it.eq_ignore_ascii_case("application/x-protobuf")) {
+
+    let media_type = parts.next().unwrap_or_default();
+    if !media_type.eq_ignore_ascii_case("application/x-protobuf") {
         return Err(WriteError::ContentType);
     }
-    let proto = parts.filter_map(|it| it.split_once('=')).find(|(key, _)| key.eq_ignore_ascii_case("proto"));
+
+    let mut parameters = parts.filter_map(|part| part.split_once('='));
+    let proto = parameters.find(|(key, _)| key.eq_ignore_ascii_case("proto"));
     match proto.map(|(_, name)| name.trim_matches('"')) {
         None | Some("prometheus.WriteRequest") => Ok(Version::One),
         Some("io.prometheus.write.v2.Request") => Ok(Version::Two),
@@ -79,7 +95,13 @@ fn version(headers: &HeaderMap) -> Result<Version, WriteError> {
 /// Returns the labels that identify a replica in a high-availability pair. Mimir reads them from the first series and
 /// applies them to the whole request.
 pub(super) fn replica<'a>(labels: &[Label<'a>]) -> Vec<Label<'a>> {
-    let is_replica = |(name, _): &Label<'_>| name.strip_suffix(b"__").unwrap_or(name).ends_with(b"replica");
-    let has_replica = labels.iter().any(is_replica);
-    labels.iter().filter(|it| has_replica && (is_replica(it) || it.0 == b"cluster")).copied().collect()
+    if !labels.iter().any(|(name, _)| is_replica_label(name)) {
+        return Vec::new();
+    }
+    labels.iter().copied().filter(|&(name, _)| is_replica_label(name) || name == b"cluster").collect()
+}
+
+/// Matches names such as `__replica__` and `prometheus_replica`.
+fn is_replica_label(name: &[u8]) -> bool {
+    name.strip_suffix(b"__").unwrap_or(name).ends_with(b"replica")
 }

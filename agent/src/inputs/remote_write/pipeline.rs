@@ -16,6 +16,7 @@ use line::{Checked, Input};
 use parking_lot::Mutex;
 use spool::Sealed;
 use tokio::io::AsyncRead;
+use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until, timeout};
 
@@ -45,7 +46,7 @@ pub(crate) struct RequestPipeline {
     clients: Clients,
     /// How long a request waits for the rate limiter, memory or spool space.
     patience: Duration,
-    /// Lock order: a request may wait for `messages` while it holds part of `bodies`, but never the reverse.
+    /// Lock order: a request may wait for message memory while it holds body memory, but never the reverse.
     bodies: Budget,
     messages: Budget,
     hasher: RandomState,
@@ -104,16 +105,15 @@ impl RequestPipeline {
         input: Input,
         backend: watch::Receiver<Backend>,
         clients: Clients,
-        patience: Duration,
+        max_wait: Duration,
     ) -> Self {
-        let [bodies, messages] = [MEMORY_BYTES; 2].map(Budget::new);
         Self {
             input,
             backend,
             clients,
-            patience,
-            bodies,
-            messages,
+            patience: max_wait,
+            bodies: Budget::new(MEMORY_BYTES),
+            messages: Budget::new(MEMORY_BYTES),
             hasher: RandomState::default(),
             repeats: Arc::default(),
         }
@@ -124,12 +124,12 @@ impl RequestPipeline {
     }
 
     /// Records a rejection for this client, to be shown by `packetboat status`.
-    pub(crate) fn note_trouble(&self, client: IpAddr, why: &str) {
-        self.backend.borrow().intake.troubled_clients().session_refused(client, why);
+    pub(crate) fn note_trouble(&self, client: IpAddr, reason: &str) {
+        self.backend.borrow().intake.troubled_clients().session_refused(client, reason);
     }
 
-    pub(crate) fn hash(&self, of: impl Hash) -> u64 {
-        self.hasher.hash_one(of)
+    pub(crate) fn hash(&self, value: impl Hash) -> u64 {
+        self.hasher.hash_one(value)
     }
 
     /// Admits a request. This is the only place where the rate limit delays it, because a sender that timed out midway
@@ -140,14 +140,16 @@ impl RequestPipeline {
         queue: &str,
         headers: &HeaderMap,
     ) -> Result<PostRequest, PipelineError> {
-        let post =
-            PostRequest::open(&self.backend, &self.clients, client, (self.input, queue), headers).await?;
-        match post.permit.client_due() {
-            Some(due) if due > Instant::now() + self.patience => return Err(PipelineError::TooFast),
-            Some(due) => sleep_until(due).await,
-            None => {}
+        let request =
+            PostRequest::open(&self.backend, &self.clients, client, self.input, queue, headers).await?;
+
+        if let Some(throttled_until) = request.permit.client_due() {
+            if throttled_until > Instant::now() + self.patience {
+                return Err(PipelineError::TooFast);
+            }
+            sleep_until(throttled_until).await;
         }
-        Ok(post)
+        Ok(request)
     }
 
     /// Reads a whole body. Also returns its memory reservation.
@@ -157,20 +159,27 @@ impl RequestPipeline {
         body: &mut (impl AsyncRead + Unpin),
     ) -> Result<(Vec<u8>, Share), PipelineError> {
         let mut memory = self.bodies.share(with_a_share(client));
-        let (mut whole, deadline) = (Vec::new(), Instant::now() + BODY_TIME);
+        let mut buffer = Vec::new();
+        let deadline = Instant::now() + BODY_TIME;
+
         loop {
-            if whole.capacity() - whole.len() < READ_BYTES {
-                let capacity = (2 * whole.len()).min(BODY_BYTES_MAX) + READ_BYTES;
+            // Grow the buffer here, so that the reservation always covers its capacity.
+            if buffer.capacity() - buffer.len() < READ_BYTES {
+                let capacity = (2 * buffer.len()).min(BODY_BYTES_MAX) + READ_BYTES;
                 if !memory.resize(capacity) {
                     return Err(PipelineError::NoMemory);
                 }
-                whole.reserve_exact(capacity - whole.len());
+                buffer.reserve_exact(capacity - buffer.len());
             }
-            if post::read_some(body, &mut whole).await? {
-                return Ok((whole, memory));
-            } else if whole.len() > BODY_BYTES_MAX {
+
+            let is_end = post::read_some(body, &mut buffer).await?;
+            if is_end {
+                return Ok((buffer, memory));
+            }
+            if buffer.len() > BODY_BYTES_MAX {
                 return Err(PipelineError::TooLarge);
-            } else if Instant::now() > deadline {
+            }
+            if Instant::now() > deadline {
                 return Err(PipelineError::Slow);
             }
         }
@@ -186,46 +195,52 @@ impl RequestPipeline {
     /// Waits for free space in the spool, then acquires the routing lock.
     pub(crate) async fn routing<'a>(
         &self,
-        post: &mut PostRequest,
+        request: &mut PostRequest,
         intake: &'a Intake,
     ) -> Result<Routing<'a>, PipelineError> {
-        post.room(self.patience).await?;
-        Ok(intake.routing(&post.queue).await.map_err(PostError::from)?)
+        request.room(self.patience).await?;
+        Ok(intake.routing(&request.queue).await.map_err(PostError::from)?)
     }
 
     /// Commits a request, unless an earlier one had the same `hash`.
     pub(crate) async fn commit(
         &self,
-        post: &mut PostRequest,
+        request: &mut PostRequest,
         routing: Routing<'_>,
         hash: u64,
-        cut: Cut,
+        sealed_request: Cut,
     ) -> Result<(), PipelineError> {
-        let Cut { pieces, mut taken, _memory } = cut;
+        let Cut { pieces: chunks, taken: mut stats, _memory } = sealed_request;
+        let samples = stats.floats + stats.histograms;
+
         // Do not deduplicate metadata-only requests: databases expire metadata unless it is resent periodically.
-        let earlier =
-            self.repeats.lock().find(hash, Instant::now()).filter(|_| taken.floats + taken.histograms > 0);
-        if let Some(earlier) = earlier
-            && earlier.committed().await.is_ok()
+        let earlier_commit = self.repeats.lock().find(hash, Instant::now());
+        if let Some(earlier_commit) = earlier_commit
+            && samples > 0
+            && earlier_commit.committed().await.is_ok()
         {
+            tracing::debug!(peer = %request.from.peer, "skipping a duplicate of a committed request");
             return Ok(());
         }
-        post.count(taken.floats + taken.histograms + taken.refused.refused_count());
-        let pending = post.intake.accept_request(routing, &post.from, pieces, &mut taken).await;
+
+        request.count(samples + stats.refused.refused_count());
+        let pending = request.intake.accept_request(routing, &request.from, chunks, &mut stats).await;
         self.repeats.lock().note(hash, pending.clone(), Instant::now());
-        Ok(pending.committed().await.map_err(PostError::from)?)
+
+        pending.committed().await.map_err(PostError::from)?;
+        Ok(())
     }
 }
 
-/// Validates the series in a request, and splits them into compressed pieces.
+/// Validates the series in a request, and splits them into compressed chunks.
 pub(crate) struct Cutting<'a> {
     post: &'a PostRequest,
     sorter: Sorter<'a>,
     pieces: Vec<Sealed>,
-    /// The remaining allowance for uncompressed pieces, in bytes.
+    /// The remaining allowance for uncompressed chunks, in bytes.
     plain_bytes: usize,
     memory: Share,
-    /// The part of `memory` that is left for further pieces.
+    /// The part of `memory` that is left for further chunks.
     spare_bytes: usize,
 }
 
@@ -237,23 +252,24 @@ pub(crate) struct Cut {
 }
 
 impl<'a> Cutting<'a> {
-    /// `memory` includes a quarter of `message_bytes` for the pieces, and grows if they need more.
+    /// `memory` includes [`expected_chunk_bytes`] for the chunks, and grows if they need more.
     pub(crate) fn new(
-        post: &'a PostRequest,
+        request: &'a PostRequest,
         routing: &'a Routing<'_>,
         sender: Sender,
         memory: Share,
         message_bytes: usize,
     ) -> Self {
-        let sorter =
-            routing.sorter(post.permissions(), sender).counted_in(post.intake.cardinality(), &post.from);
+        let router = routing
+            .sorter(request.permissions(), sender)
+            .counted_in(request.intake.cardinality(), &request.from);
         Self {
-            post,
-            sorter,
+            post: request,
+            sorter: router,
             pieces: Vec::new(),
             plain_bytes: PLAIN_BYTES_MAX.min(message_bytes),
             memory,
-            spare_bytes: message_bytes / 4,
+            spare_bytes: expected_chunk_bytes(message_bytes),
         }
     }
 
@@ -262,23 +278,24 @@ impl<'a> Cutting<'a> {
         self.seal(false)
     }
 
-    /// Adds all items in `message`. After each series with a rejected sample, calls `on_refusal` with the number of
+    /// Adds all items in `message`. After each series with a rejected sample, calls `on_rejection` with the number of
     /// unread bytes.
     pub(crate) fn add_all(
         &mut self,
         mut message: Message<'_>,
-        mut on_refusal: impl FnMut(usize),
+        mut on_rejection: impl FnMut(usize),
     ) -> Result<(), PipelineError> {
         loop {
             // The copy fast path does not decode names, so use it only once there is an example name.
             if !self.sorter.taken.example.is_empty() {
                 self.sorter.copy_from(&mut message);
             }
+
             let Some(item) = message.next_item()? else { return self.seal(false) };
-            let refused = self.refused().refused_count();
+            let rejected_before = self.refused().refused_count();
             self.add(item)?;
-            if self.refused().refused_count() > refused {
-                on_refusal(message.bytes_left());
+            if self.refused().refused_count() > rejected_before {
+                on_rejection(message.bytes_left());
             }
         }
     }
@@ -293,20 +310,21 @@ impl<'a> Cutting<'a> {
         Ok(Cut { pieces: self.pieces, taken: self.sorter.taken, _memory: self.memory })
     }
 
+    /// Compresses the chunks that are full, or all of them at the end of the request.
     fn seal(&mut self, is_end: bool) -> Result<(), PipelineError> {
-        let PostRequest { intake, from, .. } = self.post;
-        for routed in self.sorter.pieces(is_end) {
-            intake.taps().copy(from, &routed.piece.content);
-            let mut sealed = intake.seal(routed, from.input);
-            sealed.keep_plain_within(&mut self.plain_bytes);
-            if !self
-                .memory
-                .resize(self.memory.amount() + sealed.body_bytes().saturating_sub(self.spare_bytes))
-            {
+        let PostRequest { intake, from: sender, .. } = self.post;
+        for chunk in self.sorter.pieces(is_end) {
+            intake.taps().copy(sender, &chunk.piece.content);
+            let mut batch = intake.seal(chunk, sender.input);
+            batch.keep_plain_within(&mut self.plain_bytes);
+
+            let missing_bytes = batch.body_bytes().saturating_sub(self.spare_bytes);
+            if !self.memory.resize(self.memory.amount() + missing_bytes) {
                 return Err(PipelineError::NoMemory);
             }
-            self.spare_bytes = self.spare_bytes.saturating_sub(sealed.body_bytes());
-            self.pieces.push(sealed);
+            self.spare_bytes = self.spare_bytes.saturating_sub(batch.body_bytes());
+
+            self.pieces.push(batch);
         }
         Ok(())
     }
@@ -316,27 +334,33 @@ impl Cut {
     /// Summarizes the rejected samples on one line, because senders log only the first line. Returns an empty string if
     /// there are none.
     pub(crate) fn refusals(&self) -> String {
-        let mut posted = Posted::default();
-        posted.note(&self.taken.refused);
-        posted.refusals().trim_end().replace(":\n", ": ").replace('\n', "; ")
+        let mut summary = Posted::default();
+        summary.note(&self.taken.refused);
+        summary.refusals().trim_end().replace(":\n", ": ").replace('\n', "; ")
     }
+}
+
+/// Returns the total size of a message's chunks at typical compression.
+pub(crate) fn expected_chunk_bytes(message_bytes: usize) -> usize {
+    message_bytes / 4
 }
 
 /// See [`Sender::tenant`].
 pub(crate) fn tenant(headers: &HeaderMap) -> Result<Vec<Vec<u8>>, PipelineError> {
-    let value = |name| headers.get(name).map(|value| value.as_bytes().to_vec()).unwrap_or_default();
-    let mut tenant = Vec::from(TENANT_HEADERS.map(value));
-    while tenant.pop_if(|value| value.is_empty()).is_some() {}
-    if tenant.iter().any(|value| value.len() > TENANT_BYTES_MAX) {
-        Err(PipelineError::Tenant)
-    } else {
-        Ok(tenant)
+    let header_value = |name| headers.get(name).map(|value| value.as_bytes().to_vec()).unwrap_or_default();
+    let mut tenant = Vec::from(TENANT_HEADERS.map(header_value));
+    while tenant.last().is_some_and(Vec::is_empty) {
+        tenant.pop();
     }
+
+    if tenant.iter().any(|value| value.len() > TENANT_BYTES_MAX) {
+        return Err(PipelineError::Tenant);
+    }
+    Ok(tenant)
 }
 
 /// Runs `work` on a message. If the message `is_large`, other tasks move to another thread meanwhile.
 pub(crate) fn at_length<T>(is_large: bool, work: impl FnOnce() -> T) -> T {
-    use tokio::runtime::{Handle, RuntimeFlavor};
     if is_large && Handle::current().runtime_flavor() == RuntimeFlavor::MultiThread {
         tokio::task::block_in_place(work)
     } else {

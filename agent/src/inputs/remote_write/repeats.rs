@@ -16,23 +16,33 @@ const KNOWN_MAX: usize = 16 * 1024;
 #[derive(Debug, Default)]
 pub(super) struct Repeats {
     commits: HashMap<u64, PendingCommit>,
+    /// Each hash with the time when it was recorded, oldest first.
     order: VecDeque<(u64, Instant)>,
 }
 
 impl Repeats {
     /// The commit of an earlier request with this hash.
     pub(super) fn find(&mut self, hash: u64, now: Instant) -> Option<PendingCommit> {
-        while let Some(&(oldest, at)) = self.order.front()
-            && (now >= at + KNOWN_FOR || self.order.len() >= KNOWN_MAX)
-        {
-            self.order.pop_front();
-            self.commits.remove(&oldest);
-        }
+        self.evict_old_requests(now);
         self.commits.get(&hash).cloned()
     }
 
+    fn evict_old_requests(&mut self, now: Instant) {
+        while let Some(&(oldest_hash, recorded_at)) = self.order.front() {
+            let is_expired = now >= recorded_at + KNOWN_FOR;
+            let is_full = self.order.len() >= KNOWN_MAX;
+            if !is_expired && !is_full {
+                break;
+            }
+
+            self.order.pop_front();
+            self.commits.remove(&oldest_hash);
+        }
+    }
+
     pub(super) fn note(&mut self, hash: u64, commit: PendingCommit, now: Instant) {
-        if self.commits.insert(hash, commit).is_none() {
+        let is_new = self.commits.insert(hash, commit).is_none();
+        if is_new {
             self.order.push_back((hash, now));
         }
     }
@@ -44,12 +54,16 @@ mod tests {
 
     #[test]
     fn a_request_is_known_for_a_limited_time_and_number() {
-        let (mut repeats, now) = (Repeats::default(), Instant::now());
+        let mut requests = Repeats::default();
+        let now = Instant::now();
+
         for hash in 0..=KNOWN_MAX as u64 {
-            assert!(repeats.find(hash, now).is_none());
-            repeats.note(hash, PendingCommit::default(), now);
+            assert!(requests.find(hash, now).is_none());
+            requests.note(hash, PendingCommit::default(), now);
         }
-        assert_eq!([0, 5].map(|hash| repeats.find(hash, now).is_some()), [false, true]);
-        assert!(repeats.find(5, now + KNOWN_FOR).is_none());
+
+        assert!(requests.find(0, now).is_none());
+        assert!(requests.find(5, now).is_some());
+        assert!(requests.find(5, now + KNOWN_FOR).is_none());
     }
 }

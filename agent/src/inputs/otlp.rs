@@ -2,7 +2,7 @@
 //! [`RequestPipeline`].
 //!
 //! ```text
-//! body --transport--> JSON --json--> protobuf --translation--> series --pipeline--> pieces in the spool
+//! body --transport--> JSON --json--> protobuf --translation--> series --pipeline--> chunks in the spool
 //! ```
 //!
 //! The SDKs abandon a request after 10 s, so timeouts are short, and retryable errors request a short retry delay.
@@ -47,11 +47,13 @@ use crate::clients::Clients;
 
 /// How long a request waits for the rate limiter, memory or spool space. Also the retry delay given to the sender.
 const PATIENCE: Duration = Duration::from_secs(2);
+/// How long the agent keeps reading a rejected body before it responds.
+const DISCARD_TIMEOUT: Duration = Duration::from_secs(1);
 /// Messages up to this size take about a millisecond, which does not justify a thread handoff.
 const QUICK_BYTES: usize = 64 << 10;
 /// The header that selects a non-default queue.
 const QUEUE: &str = "packetboat-queue";
-/// Series from consecutive points are buffered up to about this size before they are split into pieces.
+/// Series from consecutive points are buffered up to about this size before they are split into chunks.
 const GATHERED_BYTES: usize = 16 << 10;
 
 /// Why an entire request was rejected.
@@ -141,13 +143,17 @@ async fn answer(
         Ok(receipt) => return receipt,
         Err(error) => error,
     };
+
     if error.is_trouble() {
         pipeline.note_trouble(address, &format!("OTLP: {error}"));
     }
-    drop(timeout(PATIENCE / 2, post::read_on(&head, &mut body)).await);
-    Transport::of(&head).unwrap_or(Transport::Protobuf).refusal(&error)
+    drop(timeout(DISCARD_TIMEOUT, post::read_on(&head, &mut body)).await);
+
+    let transport = Transport::of(&head).unwrap_or(Transport::Protobuf);
+    transport.refusal(&error)
 }
 
+/// Reads, translates and commits a request, and returns the receipt.
 async fn take(
     pipeline: &RequestPipeline,
     collisions: &Mutex<Collisions>,
@@ -158,100 +164,137 @@ async fn take(
     transport::check_target(head)?;
     let transport = Transport::of(head).ok_or(OtlpError::ContentType)?;
     let tenant = tenant(&head.headers)?;
-    let queue = head.headers.get(QUEUE).map_or("/".into(), |it| String::from_utf8_lossy(it.as_bytes()));
+    let queue = match head.headers.get(QUEUE) {
+        Some(value) => String::from_utf8_lossy(value.as_bytes()),
+        None => "/".into(),
+    };
+
     let address = client.address;
-    let mut post = pipeline.open(client, &queue, &head.headers).await?;
+    let mut request = pipeline.open(client, &queue, &head.headers).await?;
     let (mut message, _body_memory) = transport.read(pipeline, address, &head.headers, body).await?;
 
-    let of_json = if transport == Transport::Json { json::memory_for(message.len()) } else { 0 };
-    let memory = pipeline.memory(address, of_json + translation::memory_for(message.len())).await?;
+    let transcoding_bytes = if transport == Transport::Json { json::memory_for(message.len()) } else { 0 };
+    let memory = pipeline.memory(address, transcoding_bytes + translation::memory_for(message.len())).await?;
     if transport == Transport::Json {
         message = at_length(message.len() > QUICK_BYTES, || json::to_protobuf(&message))?;
     }
-    let intake = post.intake.clone();
-    let routing = pipeline.routing(&mut post, &intake).await?;
-    let hash = pipeline.hash((address, &post.queue, post.permissions().login(), &tenant, &message));
-    let destination = pipeline.hash((&post.queue, &tenant));
-    let mut cutting = Cutting::new(&post, &routing, Sender::of_otlp(tenant), memory, message.len());
+
+    let intake = request.intake.clone();
+    let routing = pipeline.routing(&mut request, &intake).await?;
+    let request_hash =
+        pipeline.hash((address, &request.queue, request.permissions().login(), &tenant, &message));
+    let destination_hash = pipeline.hash((&request.queue, &tenant));
+    let mut sealer = Cutting::new(&request, &routing, Sender::of_otlp(tenant), memory, message.len());
+
     let settings = pipeline.backend().otlp;
-    let machine = rustix::system::uname();
-    let host = if address.to_canonical().is_loopback() {
-        machine.nodename().to_string_lossy()
+    let system = rustix::system::uname();
+    let default_host = if address.to_canonical().is_loopback() {
+        system.nodename().to_string_lossy()
     } else {
-        (*post.from.peer).into()
+        (*request.from.peer).into()
     };
-    let writer = SeriesWriter::new(&settings, &host, intake.now().1);
-    let (now, mut collision) = (Instant::now(), None);
-    let check = |resource: &Resource, sampled: &SampledSeries| {
-        collision = collisions.lock().check(destination, resource, sampled, now).or(collision.take());
+    let writer = SeriesWriter::new(&settings, &default_host, intake.now().1);
+
+    let now = Instant::now();
+    let mut attribute_to_promote = None;
+    let on_resource = |resource: &Resource, series: &SampledSeries| {
+        if let Some(attribute) = collisions.lock().check(destination_hash, resource, series, now) {
+            attribute_to_promote = Some(attribute);
+        }
     };
-    let rejected =
-        at_length(message.len() > QUICK_BYTES, || cut(&message, writer, &post, &mut cutting, check))?;
-    let cut = cutting.finish()?;
+    let rejected_points =
+        at_length(message.len() > QUICK_BYTES, || cut(&message, writer, &request, &mut sealer, on_resource))?;
+    let sealed_request = sealer.finish()?;
     drop(message);
-    let mut warning = cut.refusals();
-    if let Some(attribute) = collision {
-        intake.troubled_clients().resources_collided(&post.from, &attribute);
+
+    let mut warning = sealed_request.refusals();
+    if let Some(attribute) = attribute_to_promote {
+        intake.troubled_clients().resources_collided(&request.from, &attribute);
         if warning.is_empty() {
             warning = format!(
                 "several resources write the same series; add {attribute} to the agent's `otlp_promote_resource_attributes`"
             );
         }
     }
-    let receipt = transport.receipt(rejected, &warning);
-    pipeline.commit(&mut post, routing, hash, cut).await?;
+
+    let receipt = transport.receipt(rejected_points, &warning);
+    pipeline.commit(&mut request, routing, request_hash, sealed_request).await?;
     Ok(receipt)
 }
 
-/// Passes the series in `message` to `cutting`, and its resources to `check`. Returns the number of points with a rejected sample.
+/// Passes the series in `message` to `sealer`, and its resources to `on_resource`. Returns the number of points with a
+/// rejected sample.
 fn cut(
     message: &[u8],
     writer: SeriesWriter<'_>,
-    post: &PostRequest,
-    cutting: &mut Cutting<'_>,
-    mut check: impl FnMut(&Resource, &SampledSeries),
+    request: &PostRequest,
+    sealer: &mut Cutting<'_>,
+    mut on_resource: impl FnMut(&Resource, &SampledSeries),
 ) -> Result<u64, OtlpError> {
-    let mut gathered = Gathered::default();
-    let take = |part: Part<'_>| {
-        match part {
+    let mut buffer = Gathered::default();
+    let on_event = |event: Part<'_>| -> Result<(), OtlpError> {
+        match event {
             // The agent generates this series, so lacking permission for it is not the sender's error.
-            Part::TargetInfo(_) if !post.permissions().allows_name(TARGET_INFO.as_bytes()) => {}
+            Part::TargetInfo(_) if !request.permissions().allows_name(TARGET_INFO.as_bytes()) => {}
             Part::Point(series) | Part::TargetInfo(series) => {
-                gathered.series.extend_from_slice(series);
-                gathered.ends.push((gathered.series.len(), matches!(part, Part::Point(_))));
+                buffer.series.extend_from_slice(series);
+                buffer.ends.push(SeriesGroup {
+                    end: buffer.series.len(),
+                    is_accepted_point: matches!(event, Part::Point(_)),
+                });
             }
-            Part::Resource(resource, sampled) => check(resource, sampled),
+            Part::Resource(resource, series) => on_resource(resource, series),
             Part::Refused(reason, name) => {
-                cutting.refused().refuse(reason, name.as_bytes());
-                gathered.rejected += 1;
+                sealer.refused().refuse(reason, name.as_bytes());
+                buffer.rejected += 1;
             }
         }
-        if gathered.series.len() < GATHERED_BYTES { Ok(()) } else { gathered.give_to(cutting) }
+
+        if buffer.series.len() >= GATHERED_BYTES {
+            buffer.give_to(sealer)?;
+        }
+        Ok(())
     };
-    Translation::new(writer, take).request(message)?;
-    gathered.give_to(cutting)?;
-    Ok(gathered.rejected)
+
+    Translation::new(writer, on_event).request(message)?;
+    buffer.give_to(sealer)?;
+    Ok(buffer.rejected)
 }
 
-/// Buffered series that have not been split into pieces yet.
+/// Buffered series that have not been split into chunks yet.
 #[derive(Default)]
 struct Gathered {
     series: Vec<u8>,
-    /// The end offset of each part, and whether the part is a point that has not been rejected.
-    ends: Vec<(usize, bool)>,
+    ends: Vec<SeriesGroup>,
     /// The number of points rejected so far in this request.
     rejected: u64,
 }
 
+/// The buffered series of one point, or one sample of `target_info`.
+struct SeriesGroup {
+    /// The end offset in [`Gathered::series`].
+    end: usize,
+    /// Whether this is a point, and none of its series has been rejected.
+    is_accepted_point: bool,
+}
+
 impl Gathered {
-    fn give_to(&mut self, cutting: &mut Cutting<'_>) -> Result<(), OtlpError> {
-        let Self { series, ends, rejected } = self;
-        cutting.add_all(Message::new(series, Version::One).map_err(PipelineError::from)?, |bytes_left| {
-            let part = ends.partition_point(|&(end, _)| end < series.len() - bytes_left);
-            *rejected += u64::from(std::mem::take(&mut ends[part].1));
+    fn give_to(&mut self, sealer: &mut Cutting<'_>) -> Result<(), OtlpError> {
+        let message = Message::new(&self.series, Version::One).map_err(PipelineError::from)?;
+        sealer.add_all(message, |unread_bytes| {
+            let offset = self.series.len() - unread_bytes;
+            let index = self.ends.partition_point(|group| group.end < offset);
+
+            // A point counts once, however many of its series are rejected.
+            let group = &mut self.ends[index];
+            if group.is_accepted_point {
+                group.is_accepted_point = false;
+                self.rejected += 1;
+            }
         })?;
-        series.clear();
-        ends.clear();
+
+        self.series.clear();
+        self.ends.clear();
         Ok(())
     }
 }

@@ -13,6 +13,10 @@ use super::values::{put_label, text};
 
 /// The cache is cleared when it reaches about this size.
 const KNOWN_BYTES_MAX: usize = 256 << 10;
+/// The approximate memory overhead per cache entry, excluding its strings.
+const CACHE_ENTRY_BYTES: usize = 256;
+/// The size of the protobuf tags and lengths in a short label.
+const LABEL_FRAMING_BYTES: usize = 6;
 
 /// A translated attribute. Sorts by label, then by key.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -26,6 +30,7 @@ pub(super) struct Attribute {
 
 pub(super) type Attributes = SmallVec<[Rc<Attribute>; 12]>;
 
+/// Decodes and translates attributes, with a cache.
 #[derive(Default)]
 pub(super) struct AttributeReader {
     /// Whether keys are normalized to Prometheus label names or left unchanged.
@@ -36,28 +41,36 @@ pub(super) struct AttributeReader {
 }
 
 impl AttributeReader {
-    pub(super) fn new(translates: bool) -> Self {
-        Self { translates, ..Self::default() }
+    pub(super) fn new(normalizes_keys: bool) -> Self {
+        Self { translates: normalizes_keys, ..Self::default() }
     }
 
     pub(super) fn attribute(&self, key: String, value: String) -> Rc<Attribute> {
         let label = if self.translates { names::label(&key) } else { key.clone() };
-        let mut field = Vec::with_capacity(label.len() + value.len() + 6);
+        let mut field = Vec::with_capacity(label.len() + value.len() + LABEL_FRAMING_BYTES);
         put_label(&label, [&value, ""], &mut field);
         Rc::new(Attribute { label, key, value, field })
     }
 
-    /// Reads the attributes from field `number` of `point`. Returns `None` if any is malformed.
-    pub(super) fn read(&mut self, point: &[u8], number: u64) -> Option<Attributes> {
+    /// Reads the attributes from field `field_number` of `point`. Returns `None` if any is malformed.
+    pub(super) fn read(&mut self, point: &[u8], field_number: u64) -> Option<Attributes> {
         if self.known_bytes > KNOWN_BYTES_MAX {
             *self = Self::new(self.translates);
         }
-        let (mut fields, mut attributes) = (Fields(point), Attributes::new());
-        while let Some((found, value)) = fields.next().ok()? {
-            if found == number {
-                let message = value.bytes().ok()?;
-                attributes.push(self.known.get(message).cloned().or_else(|| self.learn(message))?);
+
+        let mut fields = Fields(point);
+        let mut attributes = Attributes::new();
+        while let Some((number, value)) = fields.next().ok()? {
+            if number != field_number {
+                continue;
             }
+
+            let message = value.bytes().ok()?;
+            let attribute = match self.known.get(message) {
+                Some(attribute) => Rc::clone(attribute),
+                None => self.learn(message)?,
+            };
+            attributes.push(attribute);
         }
         Some(attributes)
     }
@@ -65,7 +78,9 @@ impl AttributeReader {
     fn learn(&mut self, message: &[u8]) -> Option<Rc<Attribute>> {
         let KeyValue { key, value } = KeyValue::decode(message).ok()?;
         let attribute = self.attribute(key, text(value));
-        self.known_bytes += 256 + message.len() + 3 * attribute.field.len();
+
+        // The attribute holds its text up to three times: as the key, as the label with its value, and encoded.
+        self.known_bytes += CACHE_ENTRY_BYTES + message.len() + 3 * attribute.field.len();
         self.known.insert(message.to_vec(), Rc::clone(&attribute));
         Some(attribute)
     }
@@ -73,11 +88,13 @@ impl AttributeReader {
 
 /// Appends the label that these attributes share. Their values are joined by `;`.
 pub(super) fn put_joined(attributes: &[Rc<Attribute>], out: &mut Vec<u8>) {
-    match &attributes[attributes.iter().take_while(|it| it.value.is_empty()).count()..] {
+    let leading_empty_values = attributes.iter().take_while(|attribute| attribute.value.is_empty()).count();
+    match &attributes[leading_empty_values..] {
         [] => {}
-        [only] => out.extend_from_slice(&only.field),
-        all => {
-            put_label(&all[0].label, [&Vec::from_iter(all.iter().map(|it| &*it.value)).join(";"), ""], out)
+        [attribute] => out.extend_from_slice(&attribute.field),
+        attributes => {
+            let values: Vec<_> = attributes.iter().map(|attribute| attribute.value.as_str()).collect();
+            put_label(&attributes[0].label, [&values.join(";"), ""], out);
         }
     }
 }

@@ -15,18 +15,22 @@ use super::names::Resource;
 
 /// The number of series that are checked per resource and request.
 const SAMPLED_MAX: usize = 64;
-/// The approximate memory limit, and the cost of one table entry. A full table ignores new resources and series, and is
-/// cleared after [`FULL_FOR`].
+/// The approximate memory limit. A full table ignores new resources and series, and is cleared after [`FULL_FOR`].
 const BYTES_MAX: usize = 8 << 20;
+/// The approximate memory per series or attribute, excluding strings.
 const ENTRY_BYTES: usize = 80;
+/// The approximate memory per resource, excluding its attributes.
+const RESOURCE_OVERHEAD_BYTES: usize = 8 * ENTRY_BYTES;
 const FULL_FOR: Duration = Duration::from_secs(600);
 /// Points that are less than this far apart do not come from a process and its successor.
 const RESTART_MS_MIN: u64 = 1000;
 /// The attributes that are suggested first, because they rarely change.
 const PREFERRED: [&str; 4] = ["host.name", "container.name", "k8s.pod.name", "k8s.container.name"];
+/// The name of a suggested attribute is truncated to this length.
+const MAX_SUGGESTION_CHARS: usize = 100;
 
-fn hash(of: impl Hash) -> u64 {
-    FixedState::default().hash_one(of)
+fn hash(value: impl Hash) -> u64 {
+    FixedState::default().hash_one(value)
 }
 
 /// The series of a resource that have the lowest hashes, with their timestamps. Resources with the same series therefore
@@ -36,10 +40,13 @@ pub(super) struct SampledSeries(BTreeMap<u64, u64>);
 
 impl SampledSeries {
     pub(super) fn add(&mut self, series: impl Hash, time_ms: u64) {
-        let series = hash(series);
-        if self.0.len() < SAMPLED_MAX || self.0.last_key_value().is_some_and(|(last, _)| series < *last) {
-            self.0.insert(series, time_ms);
+        let series_hash = hash(series);
+        let is_among_lowest = self.0.len() < SAMPLED_MAX
+            || self.0.last_key_value().is_some_and(|(highest_hash, _)| series_hash < *highest_hash);
+        if is_among_lowest {
+            self.0.insert(series_hash, time_ms);
         }
+
         if self.0.len() > SAMPLED_MAX {
             self.0.pop_last();
         }
@@ -56,6 +63,7 @@ pub(crate) struct Collisions {
     full_since: Option<Instant>,
 }
 
+/// The latest write to a series.
 #[derive(Debug, Clone, Copy)]
 struct Write {
     resource: u64,
@@ -70,50 +78,74 @@ impl Collisions {
         &mut self,
         destination: u64,
         resource: &Resource,
-        sampled: &SampledSeries,
+        sample: &SampledSeries,
         now: Instant,
     ) -> Option<String> {
-        let has_room = self.make_room(now);
-        let id = hash(resource);
-        if has_room && !self.resources.contains_key(&id) {
-            self.bytes += 8 * ENTRY_BYTES
-                + resource.iter().map(|(key, value)| ENTRY_BYTES + key.len() + value.len()).sum::<usize>();
-            self.resources.insert(id, (resource.clone(), now));
+        self.clear_if_full_too_long(now);
+        let has_capacity = self.bytes <= BYTES_MAX;
+
+        let resource_hash = hash(resource);
+        if has_capacity && !self.resources.contains_key(&resource_hash) {
+            let attribute_bytes: usize =
+                resource.iter().map(|(key, value)| ENTRY_BYTES + key.len() + value.len()).sum();
+            self.bytes += RESOURCE_OVERHEAD_BYTES + attribute_bytes;
+            self.resources.insert(resource_hash, (resource.clone(), now));
         }
-        let (&(_, first_seen), mut other) = (self.resources.get(&id)?, None);
-        for (series, &time_ms) in &sampled.0 {
-            let key = series ^ destination;
-            if !has_room && !self.series.contains_key(&key) {
+        let &(_, first_seen_at) = self.resources.get(&resource_hash)?;
+
+        let mut colliding_hash = None;
+        for (series_hash, &time_ms) in &sample.0 {
+            let key = series_hash ^ destination;
+            if !has_capacity && !self.series.contains_key(&key) {
                 continue;
             }
-            match self.series.insert(key, Write { resource: id, time_ms, received_at: now }) {
-                None => self.bytes += ENTRY_BYTES,
-                Some(last) if last.resource == id => {}
-                Some(last) if first_seen < last.received_at || time_ms < last.time_ms + RESTART_MS_MIN => {
-                    other = Some(last.resource)
-                }
-                Some(_) => {}
+
+            let write = Write { resource: resource_hash, time_ms, received_at: now };
+            let Some(previous) = self.series.insert(key, write) else {
+                self.bytes += ENTRY_BYTES;
+                continue;
+            };
+            if previous.resource == resource_hash {
+                continue;
+            }
+
+            let is_concurrent =
+                first_seen_at < previous.received_at || time_ms < previous.time_ms + RESTART_MS_MIN;
+            if is_concurrent {
+                colliding_hash = Some(previous.resource);
             }
         }
-        difference(resource, &self.resources.get(&other?)?.0)
+
+        let (colliding_resource, _) = self.resources.get(&colliding_hash?)?;
+        difference(resource, colliding_resource)
     }
 
-    /// Returns whether entries may be added.
-    fn make_room(&mut self, now: Instant) -> bool {
-        if self.bytes > BYTES_MAX && now - *self.full_since.get_or_insert(now) >= FULL_FOR {
+    fn clear_if_full_too_long(&mut self, now: Instant) {
+        if self.bytes <= BYTES_MAX {
+            return;
+        }
+
+        let full_since = *self.full_since.get_or_insert(now);
+        if now - full_since >= FULL_FOR {
             *self = Self::default();
         }
-        self.bytes <= BYTES_MAX
     }
 }
 
 /// The most suitable attribute in which two resources differ.
-fn difference(one: &Resource, other: &Resource) -> Option<String> {
-    let keys = one.keys().chain(other.keys()).filter(|&key| one.get(key) != other.get(key));
-    let rank = |key: &&String| {
-        (PREFERRED.iter().position(|it| it == key).unwrap_or(usize::MAX), !key.ends_with(".name"))
-    };
-    keys.min_by_key(rank).map(|key| key.chars().take(100).collect())
+fn difference(first: &Resource, second: &Resource) -> Option<String> {
+    let differing_keys = first.keys().chain(second.keys()).filter(|&key| first.get(key) != second.get(key));
+    let best_key = differing_keys.min_by_key(|key| suggestion_rank(key))?;
+    Some(best_key.chars().take(MAX_SUGGESTION_CHARS).collect())
+}
+
+/// Ranks the preferred attributes first, then other names, and then the rest.
+fn suggestion_rank(key: &str) -> usize {
+    match PREFERRED.iter().position(|preferred_key| *preferred_key == key) {
+        Some(index) => index,
+        None if key.ends_with(".name") => PREFERRED.len(),
+        None => PREFERRED.len() + 1,
+    }
 }
 
 #[cfg(test)]
@@ -122,14 +154,19 @@ mod tests {
 
     /// Checks requests with a host, the first of its 1,000 series, and a time in seconds. Returns the last result.
     fn collision(requests: &[(&str, u32, u64)]) -> Option<String> {
-        let (mut collisions, start, mut found) = (Collisions::default(), Instant::now(), None);
+        let mut detector = Collisions::default();
+        let start = Instant::now();
+
+        let mut attribute = None;
         for &(host, first, seconds) in requests {
             let resource = ["host.id", "host.name"].map(|key| (key.to_owned(), host.to_owned())).into();
-            let mut sampled = SampledSeries::default();
-            (first..first + 1000).for_each(|series| sampled.add(series, seconds * 1000));
-            found = collisions.check(0, &resource, &sampled, start + Duration::from_secs(seconds));
+            let mut sample = SampledSeries::default();
+            for series in first..first + 1000 {
+                sample.add(series, seconds * 1000);
+            }
+            attribute = detector.check(0, &resource, &sample, start + Duration::from_secs(seconds));
         }
-        found
+        attribute
     }
 
     #[test]

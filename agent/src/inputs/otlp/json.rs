@@ -47,11 +47,13 @@ static METRIC: Schema = Schema(&[
     ("exponentialHistogram", 10, Nested(&EXPONENTIALS)),
     ("summary", 11, Nested(&SUMMARIES)),
 ]);
+
 const TEMPORALITY: Field = ("aggregationTemporality", 2, Temporality);
 static NUMBERS: Schema = Schema(&[("dataPoints", 1, Nested(&NUMBER)), TEMPORALITY, ("isMonotonic", 3, Flag)]);
 static HISTOGRAMS: Schema = Schema(&[("dataPoints", 1, Nested(&HISTOGRAM)), TEMPORALITY]);
 static EXPONENTIALS: Schema = Schema(&[("dataPoints", 1, Nested(&EXPONENTIAL)), TEMPORALITY]);
 static SUMMARIES: Schema = Schema(&[("dataPoints", 1, Nested(&SUMMARY))]);
+
 const START: Field = ("startTimeUnixNano", 2, Fixed64);
 const TIME: Field = ("timeUnixNano", 3, Fixed64);
 const COUNT: Field = ("count", 4, Fixed64);
@@ -108,6 +110,7 @@ static EXEMPLAR: Schema = Schema(&[
     ("spanId", 4, Id),
     ("traceId", 5, Id),
 ]);
+
 static KEY_VALUE: Schema = Schema(&[("key", 1, Text), ("value", 2, Nested(&ANY))]);
 static ANY: Schema = Schema(&[
     ("stringValue", 1, Text),
@@ -121,6 +124,10 @@ static ANY: Schema = Schema(&[
 static LIST: Schema = Schema(&[("values", 1, Nested(&ANY))]);
 static MAP: Schema = Schema(&[("values", 1, Nested(&KEY_VALUE))]);
 
+/// The lengths of the IDs in hexadecimal.
+const SPAN_ID_DIGITS: usize = 16;
+const TRACE_ID_DIGITS: usize = 32;
+/// The endings of the `AggregationTemporality` names, indexed by their values.
 const TEMPORALITIES: [&str; 3] = ["UNSPECIFIED", "DELTA", "CUMULATIVE"];
 /// Errors are truncated, because they may quote the body.
 const ERROR_CHARS_MAX: usize = 200;
@@ -133,17 +140,28 @@ pub(super) fn memory_for(bytes: usize) -> usize {
 pub(super) fn to_protobuf(json: &[u8]) -> Result<Vec<u8>, OtlpError> {
     let mut out = Vec::new();
     let mut reader = serde_json::Deserializer::from_slice(json);
-    match reader.deserialize_map(Object(&REQUEST, &mut out)).and_then(|()| reader.end()) {
-        _ if out.len() > BODY_BYTES_MAX => Err(OtlpError::TooLarge),
-        Err(error) if !json.is_empty() => {
-            Err(OtlpError::Damaged(error.to_string().chars().take(ERROR_CHARS_MAX).collect()))
-        }
-        _ => Ok(out),
+    let result =
+        reader.deserialize_map(Object { schema: &REQUEST, out: &mut out }).and_then(|()| reader.end());
+
+    if out.len() > BODY_BYTES_MAX {
+        return Err(OtlpError::TooLarge);
     }
+
+    // An empty body is an empty request.
+    if let Err(error) = result
+        && !json.is_empty()
+    {
+        let reason = error.to_string().chars().take(ERROR_CHARS_MAX).collect();
+        return Err(OtlpError::Damaged(reason));
+    }
+    Ok(out)
 }
 
 /// Appends the fields of an object.
-struct Object<'a>(&'static Schema, &'a mut Vec<u8>);
+struct Object<'a> {
+    schema: &'static Schema,
+    out: &'a mut Vec<u8>,
+}
 
 impl<'de> Visitor<'de> for Object<'_> {
     type Value = ();
@@ -153,7 +171,7 @@ impl<'de> Visitor<'de> for Object<'_> {
     }
 
     fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<(), A::Error> {
-        let Self(Schema(fields), out) = self;
+        let Self { schema: Schema(fields), out } = self;
         while let Some(mut key) = map.next_key::<String>()? {
             // The Collector also accepts the field names from the proto file, such as `data_points`.
             key.retain(|char| char != '_');
@@ -175,12 +193,13 @@ struct Value<'a> {
 }
 
 impl Value<'_> {
-    fn wrong<E: Error>(&self, found: &str) -> E {
-        E::invalid_value(Unexpected::Other(found), self)
+    fn wrong<E: Error>(&self, description: &str) -> E {
+        E::invalid_value(Unexpected::Other(description), self)
     }
 
     /// Writes the field even if it is 0, because it may be a list item.
     fn varint(self, bits: u64) {
+        // The low three bits of a tag are the wire type, which is 0 for a varint.
         self.out.push(self.number << 3);
         put_varint(bits, self.out);
     }
@@ -206,9 +225,10 @@ impl<'de> Visitor<'de> for Value<'_> {
 
     fn visit_map<A: MapAccess<'de>>(self, map: A) -> Result<(), A::Error> {
         let Nested(schema) = self.kind else { return Err(self.wrong("an object")) };
-        let mut read = Ok(());
-        put_nested(self.number, self.out, |out| read = Object(schema, out).visit_map(map));
-        read
+
+        let mut result = Ok(());
+        put_nested(self.number, self.out, |out| result = Object { schema, out }.visit_map(map));
+        result
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut list: A) -> Result<(), A::Error> {
@@ -239,7 +259,7 @@ impl<'de> Visitor<'de> for Value<'_> {
     fn visit_i64<E: Error>(self, number: i64) -> Result<(), E> {
         match self.kind {
             Flag | Varint | Temporality => self.varint(number.cast_unsigned()),
-            Signed => self.varint(((number << 1) ^ (number >> 63)).cast_unsigned()),
+            Signed => self.varint(zigzag_encode(number)),
             Fixed64 => put_fixed64(self.number, number.cast_unsigned(), self.out),
             Double => return self.visit_f64(number as f64),
             _ => return Err(self.wrong("a number")),
@@ -252,36 +272,49 @@ impl<'de> Visitor<'de> for Value<'_> {
             put_fixed64(self.number, number.to_bits(), self.out);
             return Ok(());
         }
-        let whole = number
-            .to_string()
-            .parse()
-            .map_err(|_| self.wrong::<E>("a number that is not a 64-bit integer"))?;
-        self.visit_i64(whole)
+
+        match number.to_string().parse() {
+            Ok(integer) => self.visit_i64(integer),
+            Err(_) => Err(self.wrong("a number that is not a 64-bit integer")),
+        }
     }
 
     fn visit_str<E: Error>(self, text: &str) -> Result<(), E> {
-        let wrong = || self.wrong::<E>("this string");
-        let bytes = match self.kind {
-            Text => text.as_bytes(),
+        let invalid_string = || self.wrong::<E>("this string");
+
+        match self.kind {
+            Text => put_bytes(self.number, text.as_bytes(), self.out),
             // Generic protobuf encoders write IDs in base64, which has a different length.
-            Id if matches!(text.len(), 16 | 32) => {
-                &u128::from_str_radix(text, 16).map_err(|_| wrong())?.to_be_bytes()[16 - text.len() / 2..]
+            Id if matches!(text.len(), SPAN_ID_DIGITS | TRACE_ID_DIGITS) => {
+                let bytes = u128::from_str_radix(text, 16).map_err(|_| invalid_string())?.to_be_bytes();
+                let padding = bytes.len() - text.len() / 2;
+                put_bytes(self.number, &bytes[padding..], self.out);
             }
-            Id | Base64 => &BASE64_STANDARD.decode(text).map_err(|_| wrong())?,
+            Id | Base64 => {
+                let bytes = BASE64_STANDARD.decode(text).map_err(|_| invalid_string())?;
+                put_bytes(self.number, &bytes, self.out);
+            }
             Temporality => {
-                let number = TEMPORALITIES.iter().position(|word| text.ends_with(word)).ok_or_else(wrong)?;
+                let number =
+                    TEMPORALITIES.iter().position(|word| text.ends_with(word)).ok_or_else(invalid_string)?;
                 return self.visit_u64(number as u64);
             }
+            // Any number may be written as a string.
             _ => {
-                return match (text.parse(), text.parse(), text.parse()) {
-                    (Ok(number), ..) => self.visit_u64(number),
-                    (_, Ok(number), _) => self.visit_i64(number),
-                    (.., Ok(number)) => self.visit_f64(number),
-                    _ => Err(wrong()),
-                };
+                if let Ok(number) = text.parse() {
+                    return self.visit_u64(number);
+                }
+                if let Ok(number) = text.parse() {
+                    return self.visit_i64(number);
+                }
+                let number = text.parse().map_err(|_| invalid_string())?;
+                return self.visit_f64(number);
             }
-        };
-        put_bytes(self.number, bytes, self.out);
+        }
         Ok(())
     }
+}
+
+fn zigzag_encode(number: i64) -> u64 {
+    ((number << 1) ^ (number >> 63)).cast_unsigned()
 }

@@ -6,6 +6,61 @@
 
 use prost::{Message, Oneof};
 
+/// Field numbers of the OTLP messages that are read without a type, named `MESSAGE_FIELD`.
+pub(super) mod otlp_field {
+    pub(crate) const REQUEST_RESOURCE_METRICS: u64 = 1;
+    pub(crate) const RESOURCE_METRICS_RESOURCE: u64 = 1;
+    pub(crate) const RESOURCE_METRICS_SCOPE_METRICS: u64 = 2;
+    pub(crate) const RESOURCE_ATTRIBUTES: u64 = 1;
+    pub(crate) const SCOPE_METRICS_METRICS: u64 = 2;
+
+    pub(crate) const METRIC_NAME: u64 = 1;
+    pub(crate) const METRIC_DESCRIPTION: u64 = 2;
+    pub(crate) const METRIC_UNIT: u64 = 3;
+    pub(crate) const METRIC_GAUGE: u64 = 5;
+    pub(crate) const METRIC_SUM: u64 = 7;
+    pub(crate) const METRIC_HISTOGRAM: u64 = 9;
+    pub(crate) const METRIC_EXPONENTIAL_HISTOGRAM: u64 = 10;
+    pub(crate) const METRIC_SUMMARY: u64 = 11;
+
+    // These have the same number in every metric type that has them.
+    pub(crate) const DATA_POINTS: u64 = 1;
+    pub(crate) const AGGREGATION_TEMPORALITY: u64 = 2;
+    pub(crate) const IS_MONOTONIC: u64 = 3;
+
+    pub(crate) const NUMBER_POINT_ATTRIBUTES: u64 = 7;
+    pub(crate) const HISTOGRAM_POINT_ATTRIBUTES: u64 = 9;
+    pub(crate) const EXPONENTIAL_POINT_ATTRIBUTES: u64 = 1;
+    pub(crate) const SUMMARY_POINT_ATTRIBUTES: u64 = 7;
+}
+
+/// Field numbers of the remote write 1.0 messages that are written without a type, named `MESSAGE_FIELD`.
+pub(super) mod prometheus_field {
+    pub(crate) const REQUEST_TIMESERIES: u8 = 1;
+
+    /// The labels of a series or an exemplar.
+    pub(crate) const LABELS: u8 = 1;
+    pub(crate) const LABEL_NAME: u8 = 1;
+    pub(crate) const LABEL_VALUE: u8 = 2;
+
+    pub(crate) const SERIES_SAMPLES: u8 = 2;
+    pub(crate) const SERIES_EXEMPLARS: u8 = 3;
+    pub(crate) const SERIES_HISTOGRAMS: u8 = 4;
+    // These two are extensions of the storage format; see `forwarder::remote_write`.
+    pub(crate) const SERIES_METADATA: u8 = 5;
+    pub(crate) const SERIES_START_TIMESTAMP: u8 = 6;
+
+    pub(crate) const SAMPLE_VALUE: u8 = 1;
+    pub(crate) const SAMPLE_TIMESTAMP: u8 = 2;
+
+    pub(crate) const EXEMPLAR_VALUE: u8 = 2;
+    pub(crate) const EXEMPLAR_TIMESTAMP: u8 = 3;
+
+    pub(crate) const METADATA_TYPE: u8 = 1;
+    pub(crate) const METADATA_HELP: u8 = 4;
+    pub(crate) const METADATA_UNIT: u8 = 5;
+}
+
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct KeyValue {
     #[prost(string, tag = "1")]

@@ -28,17 +28,22 @@ const PERIODS: &[(&str, &str)] = &[
 /// Replaces a missing attribute in a path, so that later components keep their positions.
 const UNKNOWN: &str = "unknown";
 
-/// `http.server.duration` in `s` becomes `http_server_duration_seconds`. A `last` word moves to the end.
-pub(super) fn metric(name: &str, unit: &str, last: Option<&str>) -> String {
-    let mut words = Vec::from_iter(words(name));
-    let units = unit_words(unit);
-    for unit in units.iter().filter(|unit| !unit.is_empty()) {
-        if !words.contains(&&**unit) {
-            words.push(unit);
+/// `http.server.duration` in `s` becomes `http_server_duration_seconds`. A `type_suffix` is added or moved to the end.
+pub(super) fn metric(name: &str, unit: &str, type_suffix: Option<&str>) -> String {
+    let mut words: Vec<_> = words(name).collect();
+
+    let unit_suffixes = unit_words(unit);
+    for suffix in &unit_suffixes {
+        if !suffix.is_empty() && !words.contains(&suffix.as_str()) {
+            words.push(suffix);
         }
     }
-    words.retain(|word| Some(*word) != last);
-    words.extend(last);
+
+    if let Some(suffix) = type_suffix {
+        words.retain(|word| *word != suffix);
+        words.push(suffix);
+    }
+
     let name = words.join("_");
     if name.starts_with(|char: char| char.is_ascii_digit()) { format!("_{name}") } else { name }
 }
@@ -56,18 +61,33 @@ fn is_gap(char: char) -> bool {
     !char.is_ascii_alphanumeric() && char != ':'
 }
 
-/// Returns the words for the parts before and after the slash. A part in braces is an annotation and is omitted.
+/// Returns the words for the parts before and after the slash.
 fn unit_words(unit: &str) -> [String; 2] {
-    let (main, period) = unit.split_once('/').unwrap_or((unit, ""));
-    let [main, period] = [(main.trim(), UNITS), (period.trim(), PERIODS)].map(|(part, known)| {
-        let part = if part.contains(['{', '}']) { "" } else { part };
-        known.iter().find(|(short, _)| *short == part).map_or(part, |(_, long)| *long)
-    });
-    let [main_words, period] = [main, period].map(|part| Vec::from_iter(words(part)).join("_"));
-    match (&*main_words, &*period) {
-        (some, "") if !some.is_empty() && main.ends_with(is_gap) => [main_words + "_", period],
-        (_, "") => [main_words, period],
-        _ => [main_words, format!("per_{period}")],
+    let (main_unit, period) = unit.split_once('/').unwrap_or((unit, ""));
+    let main_unit = expand_unit(main_unit.trim(), UNITS);
+    let period = expand_unit(period.trim(), PERIODS);
+
+    let mut main_words = words(main_unit).collect::<Vec<_>>().join("_");
+    let period_words = words(period).collect::<Vec<_>>().join("_");
+    if !period_words.is_empty() {
+        return [main_words, format!("per_{period_words}")];
+    }
+
+    if !main_words.is_empty() && main_unit.ends_with(is_gap) {
+        main_words.push('_');
+    }
+    [main_words, String::new()]
+}
+
+/// Spells out `unit` if it is one of the `abbreviations`. A unit with braces is an annotation and is omitted.
+fn expand_unit<'a>(unit: &'a str, abbreviations: &[(&str, &'a str)]) -> &'a str {
+    if unit.contains(['{', '}']) {
+        return "";
+    }
+
+    match abbreviations.iter().find(|(abbreviation, _)| *abbreviation == unit) {
+        Some((_, full_name)) => full_name,
+        None => unit,
     }
 }
 
@@ -90,21 +110,32 @@ pub(super) fn path(
     resource: &Resource,
     host: &str,
 ) -> String {
-    let find = |key: &str| {
-        let of_point = attributes.iter().find(|(it, _)| *it == key).map(|(_, value)| *value);
-        of_point.or_else(|| resource.get(key)).map(String::as_str).filter(|value| !value.is_empty())
+    let find_attribute = |key: &str| {
+        let value = match attributes.iter().find(|(point_key, _)| *point_key == key) {
+            Some((_, value)) => *value,
+            None => resource.get(key)?,
+        };
+        if value.is_empty() { None } else { Some(value.as_str()) }
     };
-    let host = find("host.name").unwrap_or(host);
+    let host = find_attribute("host.name").unwrap_or(host);
+
     let mut path = String::new();
-    template.write(host, &mut path, |told, path| match told {
+    template.write(host, &mut path, |placeholder, path| match placeholder {
         "name" => write_path(name.split('.'), path),
         "host.name" => write_word(host, path),
-        key => write_word(find(key).unwrap_or(UNKNOWN), path),
+        key => write_word(find_attribute(key).unwrap_or(UNKNOWN), path),
     });
+
     for &(key, value) in attributes {
-        if !value.is_empty() && (key == "name" || !template.names(key)) {
+        if value.is_empty() {
+            continue;
+        }
+
+        // `{name}` stands for the metric name, not for an attribute with that key.
+        let is_in_template = key != "name" && template.names(key);
+        if !is_in_template {
             path.push('.');
-            write_path([&**key, value].into_iter(), &mut path);
+            write_path([key.as_str(), value].into_iter(), &mut path);
         }
     }
     path

@@ -47,43 +47,56 @@ fn every_kind() -> String {
 fn names(text: &str) -> Otlp {
     let text =
         format!("mesh: m\nagents: {{ a: {{ listen: {{ otlp: 127.0.0.1:1 }}, otlp_names: '{text}' }} }}");
-    Topology::parse(&text).unwrap_or_else(|faults| panic!("{faults}")).agents[0].otlp.clone()
+    Topology::parse(&text).unwrap_or_else(|errors| panic!("{errors}")).agents[0].otlp.clone()
 }
 
-/// Returns each series with its value, and each rejection. Checks that copying and decoding a series produce the same
-/// piece.
-fn translate(message: &[u8], names: &Otlp) -> Result<Vec<String>, TranslationError> {
-    let mut shown = Vec::new();
-    let take = |part: Part<'_>| {
-        match part {
+/// Returns each series with its value, and each rejection.
+fn translate(message: &[u8], settings: &Otlp) -> Result<Vec<String>, TranslationError> {
+    let mut lines = Vec::new();
+    let on_event = |event: Part<'_>| {
+        match event {
             Part::Resource(..) => {}
-            Part::Refused(reason, _) => shown.push(reason.as_str().to_owned()),
-            Part::Point(series) | Part::TargetInfo(series) => {
-                let [mut copied, mut read] = [(); 2].map(|()| Cutter::new(&Sender::default()));
-                let mut copies = 0..Message::new(series, Version::One).unwrap().copy_while(|it, left| {
-                    copied.add_verbatim(it, left);
-                    true
-                });
-                let mut series = Message::new(series, Version::One).unwrap();
-                while let Some(Item::Series(series)) = series.next_item().unwrap() {
-                    let name = series.name().unwrap_or_default();
-                    if copies.next().is_some() {
-                        read.add(&series, name.len());
-                    }
-                    let value = series.points[0]
-                        .float
-                        .map_or("native".to_owned(), |bits| f64::from_bits(bits).to_string());
-                    shown.push(format!("{} {value}", name.replace(";packetboat%verbatim=|1", "")));
-                }
-                [&mut copied, &mut read].into_iter().for_each(Cutter::close);
-                assert_eq!(copied.take(), read.take());
-            }
+            Part::Refused(reason, _) => lines.push(reason.as_str().to_owned()),
+            Part::Point(series) | Part::TargetInfo(series) => lines.extend(format_series(series)),
         }
         Ok::<_, TranslationError>(())
     };
-    Translation::new(SeriesWriter::new(names, "10.0.0.1", forwarder::Wall(1_700_000_000_000)), take)
-        .request(message)
-        .map(|()| shown)
+
+    let writer = SeriesWriter::new(settings, "10.0.0.1", forwarder::Wall(1_700_000_000_000));
+    Translation::new(writer, on_event).request(message)?;
+    Ok(lines)
+}
+
+/// Returns each series in `message` with its value. Checks that copying and decoding a series produce the same chunk.
+fn format_series(message: &[u8]) -> Vec<String> {
+    let mut copied_chunks = Cutter::new(&Sender::default());
+    let copied_count = Message::new(message, Version::One).unwrap().copy_while(|series, bytes_left| {
+        copied_chunks.add_verbatim(series, bytes_left);
+        true
+    });
+
+    let mut decoded_chunks = Cutter::new(&Sender::default());
+    let mut decoded_count = 0;
+    let mut lines = Vec::new();
+    let mut items = Message::new(message, Version::One).unwrap();
+    while let Some(Item::Series(series)) = items.next_item().unwrap() {
+        let name = series.name().unwrap_or_default();
+        if decoded_count < copied_count {
+            decoded_chunks.add(&series, name.len());
+            decoded_count += 1;
+        }
+
+        let value = match series.points[0].float {
+            Some(bits) => f64::from_bits(bits).to_string(),
+            None => "native".to_owned(),
+        };
+        lines.push(format!("{} {value}", name.replace(";packetboat%verbatim=|1", "")));
+    }
+
+    copied_chunks.close();
+    decoded_chunks.close();
+    assert_eq!(copied_chunks.take(), decoded_chunks.take());
+    lines
 }
 
 fn of_json(json: &str, naming: &str) -> Vec<String> {
@@ -104,13 +117,14 @@ fn each_kind_has_the_series_of_prometheus() {
         "cart_wait_seconds;job=shop native",
         "target_info;job=shop;os_type=linux 1",
     ];
+
     assert_eq!(of_json(&every_kind(), "prometheus"), expected);
     assert_eq!(of_json(&every_kind(), "unchanged")[0], "cart.wait;http.route=/a;job=shop 7");
 }
 
 #[test]
 fn a_template_creates_paths() {
-    let ends = [
+    let suffixes = [
         "http_route._a 7",
         "sum 1.5",
         "count 3",
@@ -121,9 +135,10 @@ fn a_template_creates_paths() {
         "quantile.0_99 4",
         "count 1",
     ];
+
     assert_eq!(
         of_json(&every_kind(), "{service.name}.{host.name}.{name}"),
-        ends.map(|end| format!("shop.10_0_0_1.cart.wait.{end}"))
+        suffixes.map(|suffix| format!("shop.10_0_0_1.cart.wait.{suffix}"))
     );
     assert_eq!(
         of_json(&every_kind(), "{name}.{http.route}")[..2],
@@ -133,22 +148,23 @@ fn a_template_creates_paths() {
 
 #[test]
 fn an_invalid_point_does_not_affect_other_points() {
-    let good = metric("sum", json!({ "asInt": 1 }));
-    let mut delta = good.clone();
+    let valid_metric = metric("sum", json!({ "asInt": 1 }));
+    let mut delta = valid_metric.clone();
     delta["sum"]["aggregationTemporality"] = "AGGREGATION_TEMPORALITY_DELTA".into();
-    let long = |bytes| [attribute("a", &"x".repeat(bytes))];
-    let many = vec![1; 200];
+    let long_attribute = |bytes| [attribute("a", &"x".repeat(bytes))];
+    let many_buckets = vec![1; 200];
     let metrics = [
         delta,
         metric("gauge", json!({ "asDouble": null })),
         metric("exponentialHistogram", json!({ "scale": -5 })),
-        metric("gauge", json!({ "asInt": 1, "attributes": long(70_000) })),
+        metric("gauge", json!({ "asInt": 1, "attributes": long_attribute(70_000) })),
         metric(
             "histogram",
-            json!({ "attributes": long(10_000), "bucketCounts": many, "explicitBounds": many }),
+            json!({ "attributes": long_attribute(10_000), "bucketCounts": many_buckets, "explicitBounds": many_buckets }),
         ),
-        good,
+        valid_metric,
     ];
+
     assert_eq!(
         of_json(&request(&metrics), "{name}"),
         ["delta", "value", "cart.wait.count 0", "too_long", "too_long", "cart.wait 1"]
@@ -163,9 +179,11 @@ fn deep_nesting_is_rejected() {
         put_bytes(number, &inner, &mut outer);
         outer
     };
-    let numbers = [[1, 5].repeat(3000), vec![2, 7, 1, 5]].concat();
-    let metric = [wrap(b"a".into(), 1), numbers.into_iter().fold(Vec::new(), wrap)].concat();
+
+    let field_numbers = [[1, 5].repeat(3000), vec![2, 7, 1, 5]].concat();
+    let metric = [wrap(b"a".into(), 1), field_numbers.into_iter().fold(Vec::new(), wrap)].concat();
     assert_eq!(translate(&[2, 2, 1].into_iter().fold(metric, wrap), &Otlp::default()).unwrap(), ["value"]);
+
     let json = format!(r#"{{"resourceMetrics":{}"#, "[".repeat(100_000));
     assert!(json::to_protobuf(json.as_bytes()).unwrap_err().to_string().contains("recursion limit"));
 }
@@ -173,22 +191,29 @@ fn deep_nesting_is_rejected() {
 #[test]
 fn a_corrupt_request_gives_valid_series_or_an_error() {
     let rng = &mut fastrand::Rng::with_seed(40);
-    let all_names = ["prometheus", "unchanged", "{host}.{name}"].map(names);
+    let naming_schemes = ["prometheus", "unchanged", "{host}.{name}"].map(names);
     let json = every_kind().into_bytes();
     let protobuf = json::to_protobuf(&json).unwrap();
-    let mut translated = 0;
+
+    let mut successes = 0;
     for _ in 0..5000 {
         let is_json = rng.bool();
         let mut body = if is_json { json.clone() } else { protobuf.clone() };
         for _ in 0..rng.usize(1..4) {
-            let [to, from] = [(); 2].map(|()| rng.usize(..body.len()));
+            let to = rng.usize(..body.len());
+            let from = rng.usize(..body.len());
             body[to] = if rng.bool() { body[from] } else { rng.u8(..) };
         }
-        if let Ok(message) = if is_json { json::to_protobuf(&body) } else { Ok(body) } {
-            translated += usize::from(translate(&message, &all_names[rng.usize(..3)]).is_ok());
+
+        let message = if is_json { json::to_protobuf(&body) } else { Ok(body) };
+        let Ok(message) = message else { continue };
+        let settings = &naming_schemes[rng.usize(..3)];
+        if translate(&message, settings).is_ok() {
+            successes += 1;
         }
     }
-    assert!((1000..5000).contains(&translated), "{translated}");
+
+    assert!((1000..5000).contains(&successes), "{successes}");
 }
 
 #[test]
@@ -200,6 +225,7 @@ fn two_series_never_share_a_path() {
 
 #[test]
 fn target_info_has_no_sample_in_the_future() {
-    let ahead = request(&[metric("gauge", json!({ "asInt": 1 }))]).replace(TIME, "1700007200000000000");
-    assert_eq!(of_json(&ahead, "prometheus"), ["cart_wait_seconds;job=shop 1"]);
+    let future_request =
+        request(&[metric("gauge", json!({ "asInt": 1 }))]).replace(TIME, "1700007200000000000");
+    assert_eq!(of_json(&future_request, "prometheus"), ["cart_wait_seconds;job=shop 1"]);
 }

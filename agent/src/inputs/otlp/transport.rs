@@ -26,6 +26,23 @@ use crate::inputs::remote_write::pipeline::{BODY_BYTES_MAX, RequestPipeline};
 
 const GRPC_SERVICES: &str = "/opentelemetry.proto.collector.";
 const GRPC_ESCAPED: &AsciiSet = &CONTROLS.add(b'%');
+/// A gRPC message starts with a compression flag and a 4-byte length.
+const GRPC_PREFIX_BYTES: usize = 5;
+
+/// Field numbers of the response messages, named `MESSAGE_FIELD`.
+mod field {
+    pub(super) const RESPONSE_PARTIAL_SUCCESS: u8 = 1;
+    pub(super) const PARTIAL_SUCCESS_REJECTED_DATA_POINTS: u8 = 1;
+    pub(super) const PARTIAL_SUCCESS_ERROR_MESSAGE: u8 = 2;
+
+    pub(super) const STATUS_CODE: u8 = 1;
+    pub(super) const STATUS_MESSAGE: u8 = 2;
+    pub(super) const STATUS_DETAILS: u8 = 3;
+    pub(super) const ANY_TYPE_URL: u8 = 1;
+    pub(super) const ANY_VALUE: u8 = 2;
+    pub(super) const RETRY_INFO_RETRY_DELAY: u8 = 1;
+    pub(super) const DURATION_SECONDS: u8 = 1;
+}
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Transport {
@@ -36,9 +53,12 @@ pub(super) enum Transport {
 
 /// Checks that a request exports metrics.
 pub(super) fn check_target(head: &Parts) -> Result<(), OtlpError> {
+    if head.method != Method::POST {
+        return Err(OtlpError::Method);
+    }
+
     let path = head.uri.path();
     match (path, path.strip_prefix(GRPC_SERVICES)) {
-        _ if head.method != Method::POST => Err(OtlpError::Method),
         ("/v1/metrics", _) | (_, Some("metrics.v1.MetricsService/Export")) => Ok(()),
         ("/v1/traces" | "/v1/logs", _) | (_, Some(_)) => Err(OtlpError::Signal),
         _ => Err(OtlpError::Path),
@@ -51,7 +71,7 @@ impl Transport {
         let content_type = content_type.trim().trim_end_matches("+proto");
         [Self::Grpc, Self::Protobuf, Self::Json]
             .into_iter()
-            .find(|it| it.content_type().eq_ignore_ascii_case(content_type))
+            .find(|transport| transport.content_type().eq_ignore_ascii_case(content_type))
     }
 
     fn content_type(self) -> &'static str {
@@ -70,84 +90,88 @@ impl Transport {
         headers: &HeaderMap,
         body: &mut (impl AsyncBufRead + Unpin),
     ) -> Result<(Vec<u8>, Share), OtlpError> {
-        if self != Self::Grpc {
-            let length = headers.get(header::CONTENT_LENGTH).and_then(|it| it.to_str().ok()?.parse().ok());
-            return read_message(
-                pipeline,
-                client,
-                (length.unwrap_or(0), headers.get(header::CONTENT_ENCODING)),
-                body,
-            )
-            .await;
+        if self == Self::Grpc {
+            return read_grpc_message(pipeline, client, headers, body).await;
         }
-        let no_call = || OtlpError::Damaged("expected exactly one gRPC message".to_owned());
-        let (front, _) = pipeline.read_whole(client, &mut body.take(5)).await?;
-        let Ok([is_compressed @ (0 | 1), length @ ..]) = <[u8; 5]>::try_from(front) else {
-            return Err(no_call());
-        };
-        let length = u32::from_be_bytes(length).into();
-        let encoding = headers.get("grpc-encoding").filter(|_| is_compressed == 1);
-        // Read one extra byte to detect a second message.
-        let mut rest = body.take(length + 1);
-        let read = read_message(pipeline, client, (length, encoding), &mut rest).await?;
-        if rest.limit() == 1 { Ok(read) } else { Err(no_call()) }
+
+        let length = headers.get(header::CONTENT_LENGTH).and_then(|value| value.to_str().ok()?.parse().ok());
+        let encoding = headers.get(header::CONTENT_ENCODING);
+        read_message(pipeline, client, length.unwrap_or(0), encoding, body).await
     }
 
-    /// Builds the response to send after the commit. It reports a partial success if `why` is not empty.
-    pub(super) fn receipt(self, rejected_points: u64, why: &str) -> Response {
-        let mut message = Vec::new();
-        if self == Self::Json {
-            let partial = json!({ "rejectedDataPoints": rejected_points.to_string(), "errorMessage": why });
-            message = if why.is_empty() { json!({}) } else { json!({ "partialSuccess": partial }) }
-                .to_string()
-                .into();
-        } else if !why.is_empty() {
-            put_nested(1, &mut message, |out| {
-                put_number(1, rejected_points, out);
-                put_bytes(2, why.as_bytes(), out);
-            });
-        }
-        let body = if self == Self::Grpc { grpc_success(&message) } else { message.into() };
+    /// Builds the response to send after the commit. It reports a partial success if `warning` is not empty.
+    pub(super) fn receipt(self, rejected_points: u64, warning: &str) -> Response {
+        let body = match self {
+            Self::Grpc => grpc_success(&encode_protobuf_receipt(rejected_points, warning)),
+            Self::Protobuf => encode_protobuf_receipt(rejected_points, warning).into(),
+            Self::Json => encode_json_receipt(rejected_points, warning).into(),
+        };
         ([(header::CONTENT_TYPE, self.content_type())], body).into_response()
     }
 
     /// Builds the response to a request that is rejected entirely.
     pub(super) fn refusal(self, error: &OtlpError) -> Response {
-        let (status, text) = (error.status(), error.to_string());
+        let status = error.status();
+        let text = error.to_string();
         let body = match self {
-            Self::Grpc => {
-                let headers = [
-                    ("content-type", self.content_type().to_owned()),
-                    ("grpc-accept-encoding", "gzip".to_owned()),
-                    ("grpc-status", grpc_code(status).to_string()),
-                    ("grpc-message", utf8_percent_encode(&text, GRPC_ESCAPED).to_string()),
-                    ("grpc-status-details-bin", BASE64_STANDARD_NO_PAD.encode(rpc_status(status, &text))),
-                ];
-                // The Python SDK reads the retry delay only from this header.
-                let pause = (status == StatusCode::SERVICE_UNAVAILABLE)
-                    .then(|| [("google.rpc.retryinfo-bin", BASE64_STANDARD_NO_PAD.encode(retry_info()))]);
-                return (headers, pause, Body::empty()).into_response();
-            }
+            Self::Grpc => return grpc_error_response(status, &text),
             Self::Protobuf => rpc_status(status, &text),
             Self::Json => json!({ "code": grpc_code(status), "message": text }).to_string().into(),
         };
-        let mut answer = post::refusal(status, &text).map(|_| body.into());
-        answer.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(self.content_type()));
-        if let Some(pause) = answer.headers_mut().get_mut(header::RETRY_AFTER) {
-            *pause = PATIENCE.as_secs().into();
+
+        let mut response = post::refusal(status, &text);
+        *response.body_mut() = body.into();
+
+        let headers = response.headers_mut();
+        headers.insert(header::CONTENT_TYPE, HeaderValue::from_static(self.content_type()));
+        if let Some(retry_delay) = headers.get_mut(header::RETRY_AFTER) {
+            *retry_delay = PATIENCE.as_secs().into();
         }
-        answer
+        response
     }
+}
+
+async fn read_grpc_message(
+    pipeline: &RequestPipeline,
+    client: IpAddr,
+    headers: &HeaderMap,
+    body: &mut (impl AsyncBufRead + Unpin),
+) -> Result<(Vec<u8>, Share), OtlpError> {
+    let framing_error = || OtlpError::Damaged("expected exactly one gRPC message".to_owned());
+
+    let (prefix, _) = pipeline.read_whole(client, &mut body.take(GRPC_PREFIX_BYTES as u64)).await?;
+    let Ok([compression_flag, length @ ..]) = <[u8; GRPC_PREFIX_BYTES]>::try_from(prefix) else {
+        return Err(framing_error());
+    };
+    let length = u64::from(u32::from_be_bytes(length));
+    let encoding = match compression_flag {
+        0 => None,
+        1 => headers.get("grpc-encoding"),
+        _ => return Err(framing_error()),
+    };
+
+    // Read one extra byte to detect a second message.
+    let mut rest = body.take(length + 1);
+    let (message, memory) = read_message(pipeline, client, length, encoding, &mut rest).await?;
+    if rest.limit() != 1 {
+        return Err(framing_error());
+    }
+    Ok((message, memory))
 }
 
 async fn read_message(
     pipeline: &RequestPipeline,
     client: IpAddr,
-    (length, encoding): (u64, Option<&HeaderValue>),
+    declared_length: u64,
+    encoding: Option<&HeaderValue>,
     body: &mut (impl AsyncBufRead + Unpin),
 ) -> Result<(Vec<u8>, Share), OtlpError> {
-    match encoding.map(|it| it.as_bytes().to_ascii_lowercase()).as_deref() {
-        _ if length > BODY_BYTES_MAX as u64 => Err(OtlpError::TooLarge),
+    if declared_length > BODY_BYTES_MAX as u64 {
+        return Err(OtlpError::TooLarge);
+    }
+
+    let encoding = encoding.map(|value| value.as_bytes().to_ascii_lowercase());
+    match encoding.as_deref() {
         None | Some(b"" | b"identity") => Ok(pipeline.read_whole(client, body).await?),
         Some(b"gzip") => {
             let _memory = pipeline.memory(client, GZIP_BYTES).await?;
@@ -159,12 +183,55 @@ async fn read_message(
     }
 }
 
+fn encode_protobuf_receipt(rejected_points: u64, warning: &str) -> Vec<u8> {
+    let mut message = Vec::new();
+    if !warning.is_empty() {
+        put_nested(field::RESPONSE_PARTIAL_SUCCESS, &mut message, |out| {
+            put_number(field::PARTIAL_SUCCESS_REJECTED_DATA_POINTS, rejected_points, out);
+            put_bytes(field::PARTIAL_SUCCESS_ERROR_MESSAGE, warning.as_bytes(), out);
+        });
+    }
+    message
+}
+
+fn encode_json_receipt(rejected_points: u64, warning: &str) -> String {
+    if warning.is_empty() {
+        return json!({}).to_string();
+    }
+
+    let partial_success =
+        json!({ "rejectedDataPoints": rejected_points.to_string(), "errorMessage": warning });
+    json!({ "partialSuccess": partial_success }).to_string()
+}
+
 fn grpc_success(message: &[u8]) -> Body {
+    let compression_flag = [0];
     let length = u32::try_from(message.len()).unwrap_or(u32::MAX).to_be_bytes();
-    let mut status = HeaderMap::new();
-    status.insert("grpc-status", 0.into());
-    let frames = [Frame::data(Bytes::from([&[0][..], &length, message].concat())), Frame::trailers(status)];
-    Body::new(StreamBody::new(futures_util::stream::iter(frames.map(Ok::<_, Infallible>))))
+    let data = Bytes::from([&compression_flag[..], &length, message].concat());
+
+    let mut trailers = HeaderMap::new();
+    trailers.insert("grpc-status", 0.into());
+
+    let frames = [Frame::data(data), Frame::trailers(trailers)].map(Ok::<_, Infallible>);
+    Body::new(StreamBody::new(futures_util::stream::iter(frames)))
+}
+
+/// Builds a gRPC response without a message, whose status is in the headers.
+fn grpc_error_response(status: StatusCode, text: &str) -> Response {
+    let headers = [
+        ("content-type", Transport::Grpc.content_type().to_owned()),
+        ("grpc-accept-encoding", "gzip".to_owned()),
+        ("grpc-status", grpc_code(status).to_string()),
+        ("grpc-message", utf8_percent_encode(text, GRPC_ESCAPED).to_string()),
+        ("grpc-status-details-bin", BASE64_STANDARD_NO_PAD.encode(rpc_status(status, text))),
+    ];
+    if status != StatusCode::SERVICE_UNAVAILABLE {
+        return (headers, Body::empty()).into_response();
+    }
+
+    // The Python SDK reads the retry delay only from this header.
+    let retry_header = [("google.rpc.retryinfo-bin", BASE64_STANDARD_NO_PAD.encode(retry_info()))];
+    (headers, retry_header, Body::empty()).into_response()
 }
 
 fn grpc_code(status: StatusCode) -> u64 {
@@ -181,12 +248,13 @@ fn grpc_code(status: StatusCode) -> u64 {
 /// Encodes a `google.rpc.Status`, including the retry delay if the error is retryable.
 fn rpc_status(status: StatusCode, text: &str) -> Vec<u8> {
     let mut message = Vec::new();
-    put_number(1, grpc_code(status), &mut message);
-    put_bytes(2, text.as_bytes(), &mut message);
+    put_number(field::STATUS_CODE, grpc_code(status), &mut message);
+    put_bytes(field::STATUS_MESSAGE, text.as_bytes(), &mut message);
+
     if status == StatusCode::SERVICE_UNAVAILABLE {
-        put_nested(3, &mut message, |detail| {
-            put_bytes(1, b"type.googleapis.com/google.rpc.RetryInfo", detail);
-            put_bytes(2, &retry_info(), detail);
+        put_nested(field::STATUS_DETAILS, &mut message, |detail| {
+            put_bytes(field::ANY_TYPE_URL, b"type.googleapis.com/google.rpc.RetryInfo", detail);
+            put_bytes(field::ANY_VALUE, &retry_info(), detail);
         });
     }
     message
@@ -194,6 +262,8 @@ fn rpc_status(status: StatusCode, text: &str) -> Vec<u8> {
 
 fn retry_info() -> Vec<u8> {
     let mut info = Vec::new();
-    put_nested(1, &mut info, |delay| put_number(1, PATIENCE.as_secs(), delay));
+    put_nested(field::RETRY_INFO_RETRY_DELAY, &mut info, |delay| {
+        put_number(field::DURATION_SECONDS, PATIENCE.as_secs(), delay);
+    });
     info
 }

@@ -1,12 +1,15 @@
 //! Converts attributes, exemplars and exponential histograms to their Prometheus representation. Does no I/O.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use forwarder::remote_write::protobuf::{put_bytes, put_fixed64, put_nested, put_number};
 
-use super::messages::{Any, AnyValue, Buckets, Exemplar, ExponentialPoint, NativeHistogram, Span};
+use super::messages::{
+    Any, AnyValue, Buckets, Exemplar, ExponentialPoint, NativeHistogram, Span, prometheus_field,
+};
 
 pub(super) const NS_PER_MS: u64 = 1_000_000;
 /// The bit pattern of the Prometheus staleness marker.
@@ -18,28 +21,42 @@ const GAUGE: u32 = 3;
 /// The scales that a native histogram may have.
 const SCALE_MIN: i32 = -4;
 const SCALE_MAX: i32 = 8;
+/// A bucket index has 32 bits, so a larger shift would merge no more buckets.
+const MAX_BUCKET_SHIFT: i32 = 32;
+/// The width of a native histogram's zero bucket.
+const ZERO_THRESHOLD: f64 = 1e-128;
+/// Floats of these magnitudes are formatted without an exponent.
+const PLAIN_FLOAT_RANGE: Range<f64> = 1e-6..1e21;
 
 /// Formats an attribute value. Lists and maps become JSON.
-pub(super) fn text(AnyValue { any }: AnyValue) -> String {
-    match any {
+pub(super) fn text(value: AnyValue) -> String {
+    match value.any {
         None => String::new(),
         Some(Any::Text(text)) => text,
         Some(Any::Flag(flag)) => flag.to_string(),
         Some(Any::Int(number)) => number.to_string(),
-        Some(Any::Double(number)) if number == 0.0 || (1e-6..1e21).contains(&number.abs()) => {
-            number.to_string()
-        }
-        Some(Any::Double(number)) => {
-            format!("{number:e}").replace('e', "e+").replace("+-", "-").replace("inf", "Infinity")
-        }
+        Some(Any::Double(number)) => format_float(number),
         Some(Any::Bytes(bytes)) => BASE64_STANDARD.encode(bytes),
-        Some(Any::List(list)) => format!("[{}]", Vec::from_iter(list.values.into_iter().map(json)).join(",")),
+        Some(Any::List(list)) => {
+            let items: Vec<_> = list.values.into_iter().map(json).collect();
+            format!("[{}]", items.join(","))
+        }
         Some(Any::Map(map)) => {
-            let sorted = BTreeMap::from_iter(map.values.into_iter().map(|it| (it.key, it.value)));
-            let pairs = sorted.into_iter().map(|(key, value)| format!("{}:{}", quoted(key), json(value)));
-            format!("{{{}}}", Vec::from_iter(pairs).join(","))
+            let entries: BTreeMap<_, _> =
+                map.values.into_iter().map(|entry| (entry.key, entry.value)).collect();
+            let pairs: Vec<_> =
+                entries.into_iter().map(|(key, value)| format!("{}:{}", quoted(key), json(value))).collect();
+            format!("{{{}}}", pairs.join(","))
         }
     }
+}
+
+/// Formats a float like `0.5`, `1e+21`, `1e-7` or `Infinity`.
+fn format_float(number: f64) -> String {
+    if number == 0.0 || PLAIN_FLOAT_RANGE.contains(&number.abs()) {
+        return number.to_string();
+    }
+    format!("{number:e}").replace('e', "e+").replace("+-", "-").replace("inf", "Infinity")
 }
 
 fn json(value: AnyValue) -> String {
@@ -54,58 +71,81 @@ fn quoted(text: String) -> String {
     serde_json::Value::String(text).to_string()
 }
 
-/// Appends a label of a series or an exemplar.
-pub(super) fn put_label(name: &str, value: [&str; 2], out: &mut Vec<u8>) {
-    put_nested(1, out, |out| {
-        put_bytes(1, name.as_bytes(), out);
-        put_nested(2, out, |out| value.iter().for_each(|part| out.extend_from_slice(part.as_bytes())));
+/// Appends a label of a series or an exemplar. Its value is the concatenation of `value_parts`.
+pub(super) fn put_label(name: &str, value_parts: [&str; 2], out: &mut Vec<u8>) {
+    put_nested(prometheus_field::LABELS, out, |out| {
+        put_bytes(prometheus_field::LABEL_NAME, name.as_bytes(), out);
+        put_nested(prometheus_field::LABEL_VALUE, out, |out| {
+            for part in &value_parts {
+                out.extend_from_slice(part.as_bytes());
+            }
+        });
     });
 }
 
 impl Exemplar {
     pub(super) fn value(&self) -> f64 {
-        self.as_double.or(self.as_int.map(|it| it as f64)).unwrap_or_default()
+        match (self.as_double, self.as_int) {
+            (Some(float), _) => float,
+            (None, Some(integer)) => integer as f64,
+            (None, None) => 0.0,
+        }
     }
 
     /// Appends the exemplar to its series. Its attributes are kept only if all of them fit.
     pub(super) fn put(self, out: &mut Vec<u8>) {
         let value = self.value();
-        let hexadecimal = |id: Vec<u8>| {
-            String::from_iter(
-                id.iter()
-                    .flat_map(|byte| [byte >> 4, byte & 15])
-                    .filter_map(|it| char::from_digit(it.into(), 16)),
-            )
-        };
-        let ids = [("span_id", self.span_id), ("trace_id", self.trace_id)]
-            .into_iter()
-            .filter(|(_, id)| id.iter().any(|&byte| byte != 0));
-        let ids = BTreeMap::from_iter(ids.map(|(name, id)| (name.to_owned(), hexadecimal(id))));
-        let all = BTreeMap::from_iter(
-            self.attributes.into_iter().map(|it| (it.key, text(it.value))).chain(ids.clone()),
-        );
-        let chars = all.iter().flat_map(|(name, value)| name.chars().chain(value.chars())).count();
-        put_nested(3, out, |out| {
-            for (name, value) in if chars > EXEMPLAR_CHARS_MAX { ids } else { all } {
-                put_label(&name, [&value, ""], out);
+
+        let mut id_labels = BTreeMap::new();
+        for (name, id) in [("span_id", self.span_id), ("trace_id", self.trace_id)] {
+            let is_set = id.iter().any(|&byte| byte != 0);
+            if is_set {
+                id_labels.insert(name.to_owned(), to_hex(&id));
             }
-            put_fixed64(2, value.to_bits(), out);
-            put_number(3, self.time_ns / NS_PER_MS, out);
+        }
+
+        let mut labels: BTreeMap<_, _> =
+            self.attributes.into_iter().map(|attribute| (attribute.key, text(attribute.value))).collect();
+        labels.extend(id_labels.clone());
+
+        let total_chars: usize =
+            labels.iter().map(|(name, text)| name.chars().count() + text.chars().count()).sum();
+        if total_chars > EXEMPLAR_CHARS_MAX {
+            labels = id_labels;
+        }
+
+        put_nested(prometheus_field::SERIES_EXEMPLARS, out, |out| {
+            for (name, text) in labels {
+                put_label(&name, [&text, ""], out);
+            }
+            put_fixed64(prometheus_field::EXEMPLAR_VALUE, value.to_bits(), out);
+            put_number(prometheus_field::EXEMPLAR_TIMESTAMP, self.time_ns / NS_PER_MS, out);
         });
     }
+}
+
+fn to_hex(bytes: &[u8]) -> String {
+    let nibbles = bytes.iter().flat_map(|byte| [byte >> 4, byte & 0x0f]);
+    nibbles.filter_map(|nibble| char::from_digit(nibble.into(), 16)).collect()
 }
 
 /// Converts a point to a native histogram, merging buckets that are too narrow. Returns `None` if the buckets are wider
 /// than Prometheus allows.
 pub(super) fn native(point: &ExponentialPoint, is_stale: bool, is_delta: bool) -> Option<NativeHistogram> {
-    let schema = Some(point.scale.min(SCALE_MAX)).filter(|it| *it >= SCALE_MIN)?;
-    let [(positive_span, positive_deltas), (negative_span, negative_deltas)] =
-        [&point.positive, &point.negative].map(|buckets| span(buckets, (point.scale - schema).min(32)));
+    if point.scale < SCALE_MIN {
+        return None;
+    }
+
+    let schema = point.scale.min(SCALE_MAX);
+    let shift = (point.scale - schema).min(MAX_BUCKET_SHIFT);
+    let (positive_span, positive_deltas) = span(&point.positive, shift);
+    let (negative_span, negative_deltas) = span(&point.negative, shift);
+
     Some(NativeHistogram {
         count: if is_stale { STALE } else { point.count },
         sum: if is_stale { f64::from_bits(STALE) } else { point.sum.unwrap_or_default() },
         schema,
-        zero_threshold: 1e-128,
+        zero_threshold: ZERO_THRESHOLD,
         zero_count: point.zero_count,
         negative_span,
         negative_deltas,
@@ -117,14 +157,20 @@ pub(super) fn native(point: &ExponentialPoint, is_stale: bool, is_delta: bool) -
 }
 
 /// Merges groups of 2 ^ `shift` buckets. Returns their span and the delta-encoded counts.
-fn span(Buckets { offset, counts }: &Buckets, shift: i32) -> (Option<Span>, Vec<i64>) {
-    let indexed = Vec::from_iter((i64::from(*offset)..).map(|index| index >> shift).zip(counts));
-    let mut before = 0_u64;
-    let deltas = Vec::from_iter(indexed.chunk_by(|one, next| one.0 == next.0).map(|joined| {
-        let count = joined.iter().fold(0_u64, |sum, (_, count)| sum.wrapping_add(**count));
-        count.wrapping_sub(std::mem::replace(&mut before, count)).cast_signed()
-    }));
+fn span(buckets: &Buckets, shift: i32) -> (Option<Span>, Vec<i64>) {
+    let merged_indexes = (i64::from(buckets.offset)..).map(|index| index >> shift);
+    let indexed_counts: Vec<_> = merged_indexes.zip(&buckets.counts).collect();
+    let Some(&(first_index, _)) = indexed_counts.first() else { return (None, Vec::new()) };
+
+    let mut deltas = Vec::new();
+    let mut previous_count = 0_u64;
+    for group in indexed_counts.chunk_by(|(index, _), (next_index, _)| index == next_index) {
+        let count = group.iter().fold(0_u64, |sum, (_, count)| sum.wrapping_add(**count));
+        deltas.push(count.wrapping_sub(previous_count).cast_signed());
+        previous_count = count;
+    }
+
     // OpenTelemetry indexes a bucket by its lower bound, Prometheus by its upper bound.
-    let offset = indexed.first().map(|(first, _)| i32::try_from(first + 1).unwrap_or(i32::MAX));
-    (offset.map(|offset| Span { offset, length: deltas.len() as u64 }), deltas)
+    let offset = i32::try_from(first_index + 1).unwrap_or(i32::MAX);
+    (Some(Span { offset, length: deltas.len() as u64 }), deltas)
 }

@@ -13,8 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use forwarder::Clock;
-use line::Checked;
-use line::Sender;
+use line::{Checked, Sender};
 use spool::CommitError;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
@@ -41,14 +40,15 @@ enum Greedy {
 impl Greedy {
     /// The budget identifies clients by address, so each group gets a dummy address.
     fn share(self, memory: &Budget) -> Share {
-        memory.share(Some(Ipv4Addr::from(self as u32).into()))
+        let dummy_address = Ipv4Addr::from(self as u32);
+        memory.share(Some(dummy_address.into()))
     }
 }
 
 /// A target that can be polled for metrics.
 pub(crate) trait Ask: Send {
-    /// Runs the poll scheduled for `due_seconds`, and passes the values to `feed`.
-    fn ask(&mut self, due_seconds: i64, feed: &Feed) -> impl Future<Output = Answer> + Send;
+    /// Runs the poll scheduled for `due_seconds`, and passes the values to `context`.
+    fn ask(&mut self, due_seconds: i64, context: &Feed) -> impl Future<Output = Answer> + Send;
 }
 
 /// The outcome of a poll.
@@ -62,7 +62,7 @@ pub(crate) enum Answer {
     Failed(String),
 }
 
-/// The path from a poll target into the spool.
+/// Everything that a poll needs to pass its metrics to the intake.
 #[derive(Clone)]
 pub(crate) struct Feed {
     pub(crate) intake: Intake,
@@ -84,28 +84,31 @@ pub(crate) struct Poller<A> {
 }
 
 impl<A: Ask> Poller<A> {
-    /// Polls until `stop`. `place` is the target's position in the staggered startup order.
-    pub(crate) async fn run(mut self, place: u32, stop: CancellationToken) {
-        stop.run_until_cancelled(self.keep_asking(place)).await;
+    /// Polls until `stop`. `index` is the target's position in the staggered startup order.
+    pub(crate) async fn run(mut self, index: u32, stop: CancellationToken) {
+        stop.run_until_cancelled(self.keep_asking(index)).await;
         self.metrics.forget_poll(&self.target);
         self.troubled.forget_poll(&self.target);
     }
 
-    async fn keep_asking(&mut self, place: u32) {
+    async fn keep_asking(&mut self, index: u32) {
         // After a reload, the initial delay must not skip a scheduled poll.
-        sleep(first_wait(place, self.every).min(self.next_due().1)).await;
+        let (_, regular_delay) = self.next_due();
+        sleep(first_wait(index, self.every).min(regular_delay)).await;
+
         let mut due_ms = self.feed.clock.now_ms();
         loop {
             // Skip the poll while the spool is full, because its metrics could not be stored.
-            let answer = if self.feed.intake.full().has(DEFAULT_QUEUE) {
+            let outcome = if self.feed.intake.full().has(DEFAULT_QUEUE) {
                 Answer::Failed("the poll was skipped because the spool is full".to_owned())
             } else {
                 self.asks.ask(due_ms / 1000, &self.feed).await
             };
-            self.report(&answer);
-            let wait;
-            (due_ms, wait) = self.next_due();
-            sleep(wait).await;
+            self.report(&outcome);
+
+            let (next_poll_ms, delay) = self.next_due();
+            due_ms = next_poll_ms;
+            sleep(delay).await;
         }
     }
 
@@ -113,14 +116,17 @@ impl<A: Ask> Poller<A> {
     fn next_due(&self) -> (i64, Duration) {
         let now_ms = self.feed.clock.now_ms();
         let due_ms = next_due_ms(&self.target, self.every, now_ms);
-        (due_ms, Duration::from_millis((due_ms - now_ms).max(0).unsigned_abs()))
+        let delay_ms = (due_ms - now_ms).max(0).unsigned_abs();
+        (due_ms, Duration::from_millis(delay_ms))
     }
 
     /// Reports the outcome in the metrics, the log and the status.
-    fn report(&self, answer: &Answer) {
+    fn report(&self, outcome: &Answer) {
         let target = &self.target;
-        self.metrics.polled(target, !matches!(answer, Answer::Failed(_)));
-        match answer {
+        let is_up = !matches!(outcome, Answer::Failed(_));
+        self.metrics.polled(target, is_up);
+
+        match outcome {
             Answer::Complete => self.troubled.forget_poll(target),
             Answer::Partial(reason) | Answer::Failed(reason) => {
                 tracing::debug!(%target, reason, "a poll target did not return all its metrics");
@@ -130,33 +136,38 @@ impl<A: Ask> Poller<A> {
     }
 }
 
-/// Returns the delay before the first poll, which is less than `every`.
-fn first_wait(place: u32, every: Duration) -> Duration {
-    Duration::from_secs_f64((FIRST_GAP * place).as_secs_f64() % every.as_secs_f64())
+/// Returns the delay before the first poll, which is less than `interval`.
+fn first_wait(index: u32, interval: Duration) -> Duration {
+    Duration::from_secs_f64((FIRST_GAP * index).as_secs_f64() % interval.as_secs_f64())
 }
 
 /// Returns the next poll time after `now_ms`. The offset is a hash of the target's address, which spreads the polls
 /// across the interval.
-fn next_due_ms(target: &str, every: Duration, now_ms: i64) -> i64 {
+fn next_due_ms(target: &str, interval: Duration, now_ms: i64) -> i64 {
     let mut hasher = DefaultHasher::new();
     target.hash(&mut hasher);
-    let every_ms = i64::try_from(every.as_millis()).unwrap_or(i64::MAX).max(1);
-    let offset_ms = i64::try_from(hasher.finish() >> 1).unwrap_or_default() % every_ms;
-    now_ms - (now_ms - offset_ms).rem_euclid(every_ms) + every_ms
+    // Dropping one bit makes the hash fit into an `i64`.
+    let hash = i64::try_from(hasher.finish() >> 1).unwrap_or_default();
+
+    let interval_ms = i64::try_from(interval.as_millis()).unwrap_or(i64::MAX).max(1);
+    let offset_ms = hash % interval_ms;
+    let last_due_ms = now_ms - (now_ms - offset_ms).rem_euclid(interval_ms);
+    last_due_ms + interval_ms
 }
 
 impl Feed {
     /// Passes `lines` to the intake and clears the buffer.
     async fn hand_over(&self, lines: &mut String) -> PendingCommit {
-        let mut checked = Checked::default();
-        line::check(lines.as_bytes(), self.clock.now_seconds(), &mut checked);
-        let pending = self.intake.accept(&self.from, DEFAULT_QUEUE, &mut checked).await;
+        let mut validated_lines = Checked::default();
+        line::check(lines.as_bytes(), self.clock.now_seconds(), &mut validated_lines);
+        let pending = self.intake.accept(&self.from, DEFAULT_QUEUE, &mut validated_lines).await;
+
         // Clear only after the await, so that a timeout does not lose the lines.
         lines.clear();
         pending
     }
 
-    /// Like `hand_over`, but requests an early commit and waits for it, because more lines are pending.
+    /// Like [`Self::hand_over`], but requests an early commit and waits for it, because more lines are pending.
     async fn commit(&self, lines: &mut String) -> Result<(), CommitError> {
         self.hand_over(lines).await.committed().await
     }
@@ -168,18 +179,19 @@ mod tests {
 
     #[test]
     fn polls_are_always_one_interval_apart() {
-        let every = Duration::from_secs(60);
-        let first = next_due_ms("web1:4949", every, 1_000_000);
+        let interval = Duration::from_secs(60);
+        let first = next_due_ms("web1:4949", interval, 1_000_000);
+
         assert!((1_000_001..=1_060_000).contains(&first));
-        assert_eq!(next_due_ms("web1:4949", every, first - 1), first);
-        assert_eq!(next_due_ms("web1:4949", every, first), first + 60_000);
-        assert_eq!(next_due_ms("web1:4949", every, first + 61_000), first + 120_000);
-        assert_ne!(next_due_ms("web2:4949", every, 1_000_000), first, "each target has its own offset");
+        assert_eq!(next_due_ms("web1:4949", interval, first - 1), first);
+        assert_eq!(next_due_ms("web1:4949", interval, first), first + 60_000);
+        assert_eq!(next_due_ms("web1:4949", interval, first + 61_000), first + 120_000);
+        assert_ne!(next_due_ms("web2:4949", interval, 1_000_000), first, "each target has its own offset");
     }
 
     #[test]
     fn the_first_polls_are_staggered() {
-        let waits = [0, 1, 99, 105].map(|place| first_wait(place, Duration::from_secs(10)).as_millis());
-        assert_eq!(waits, [0, 100, 9900, 500]);
+        let delays = [0, 1, 99, 105].map(|index| first_wait(index, Duration::from_secs(10)).as_millis());
+        assert_eq!(delays, [0, 100, 9900, 500]);
     }
 }

@@ -13,6 +13,7 @@ use std::collections::HashSet;
 use std::time::Duration;
 
 use forwarder::Rounded;
+use spool::CommitError;
 use tokio::time::{Instant, timeout, timeout_at};
 use topology::model::{Endpoint, NameTemplate};
 
@@ -23,7 +24,6 @@ pub(crate) use self::positions::Positions;
 use self::rates::{RateReader, UpdateRates};
 use crate::ingest::intake::DEFAULT_QUEUE;
 use crate::inputs::poll::{Answer, Ask, Feed, PIECE_BYTES};
-use spool::CommitError;
 
 /// How much history is fetched on first contact.
 const FIRST_HISTORY_SECONDS: i64 = 24 * 3600;
@@ -99,15 +99,16 @@ enum MuninError {
 }
 
 impl Ask for MuninNode {
-    async fn ask(&mut self, due_seconds: i64, feed: &Feed) -> Answer {
-        let asked = self.fetch(due_seconds, feed).await;
-        if matches!(asked, Err(MuninError::NotCommitted(_))) {
+    async fn ask(&mut self, due_seconds: i64, context: &Feed) -> Answer {
+        let result = self.fetch(due_seconds, context).await;
+        if matches!(result, Err(MuninError::NotCommitted(_))) {
             // Reset deduplication, so that these values are accepted when they are fetched again.
             self.newest = Newest::default();
             self.plugins.rates = UpdateRates::default();
         }
         self.newest.forget_old(due_seconds);
-        match asked {
+
+        match result {
             Ok(()) => Answer::Complete,
             Err(error @ (MuninError::Plugin(..) | MuninError::Slow(..)))
                 if self.newest.has_values_of(due_seconds) =>
@@ -124,37 +125,63 @@ impl MuninNode {
         address: Endpoint,
         settings: MuninSettings,
         positions: Positions,
-        claimed: ClaimedNames,
+        claimed_names: ClaimedNames,
     ) -> Self {
-        Self { address, settings, positions, claimed, newest: Newest::default(), plugins: Plugins::default() }
+        Self {
+            address,
+            settings,
+            positions,
+            claimed: claimed_names,
+            newest: Newest::default(),
+            plugins: Plugins::default(),
+        }
     }
 
     /// Fetches the current values, or the history if the node keeps one.
-    async fn fetch(&mut self, due_seconds: i64, feed: &Feed) -> Result<(), MuninError> {
-        let (address, limit) = (self.address.to_string(), self.settings.limit);
-        let (deadline, silent) = (Instant::now() + limit, AskError::Silent(Rounded(limit)));
-        let opened = timeout_at(deadline, Conversation::open(&self.address)).await;
-        let mut node = opened.unwrap_or(Err(silent)).inspect_err(|_| self.claimed.release(&address))?;
-        let host = name_of(&node.host, &self.address).to_owned();
-        if let Err(other) = self.claimed.claim(&self.settings.name, &host, &address) {
-            return Err(MuninError::SameName { host, other });
-        }
-        let mut answers = Answers::new(&self.settings, &mut self.newest, due_seconds, &feed.memory);
-        let asked = if node.has_history {
-            answers.begin(&host, "");
-            let fetched = fetch_history(&mut node, &mut answers, (&self.positions, &address), limit, feed);
-            timeout(HISTORY_TIME, fetched).await.unwrap_or(Err(MuninError::LongHistory))
-        } else {
-            let asked = self.plugins.ask_all(&mut node, &mut answers, (&self.address, due_seconds), feed);
-            match timeout_at(deadline, asked).await {
-                Ok(asked) => asked,
-                Err(_) if feed.intake.full().has(DEFAULT_QUEUE) => Err(MuninError::SpoolFull),
-                Err(_) => Err(self.plugins.too_slow(limit)),
+    async fn fetch(&mut self, due_seconds: i64, context: &Feed) -> Result<(), MuninError> {
+        let address = self.address.to_string();
+        let time_limit = self.settings.limit;
+        let deadline = Instant::now() + time_limit;
+
+        let mut connection = match self.connect(deadline).await {
+            Ok(connection) => connection,
+            Err(error) => {
+                self.claimed.release(&address);
+                return Err(error.into());
             }
         };
+
+        let host = name_of(&connection.host, &self.address).to_owned();
+        if let Err(owner) = self.claimed.claim(&self.settings.name, &host, &address) {
+            return Err(MuninError::SameName { host, other: owner });
+        }
+
+        let mut parser = Answers::new(&self.settings, &mut self.newest, due_seconds, &context.memory);
+        let result = if connection.has_history {
+            parser.begin(&host, "");
+            let fetch =
+                fetch_history(&mut connection, &mut parser, &self.positions, &address, time_limit, context);
+            timeout(HISTORY_TIME, fetch).await.unwrap_or(Err(MuninError::LongHistory))
+        } else {
+            let query =
+                self.plugins.ask_all(&mut connection, &mut parser, &self.address, due_seconds, context);
+            match timeout_at(deadline, query).await {
+                Ok(result) => result,
+                Err(_) if context.intake.full().has(DEFAULT_QUEUE) => Err(MuninError::SpoolFull),
+                Err(_) => Err(self.plugins.too_slow(time_limit)),
+            }
+        };
+
         // Store the values even after an error, because the next poll would skip them as duplicates.
-        feed.hand_over(answers.lines()).await.settled().await?;
-        asked
+        context.hand_over(parser.lines()).await.settled().await?;
+        result
+    }
+
+    async fn connect(&self, deadline: Instant) -> Result<Conversation, AskError> {
+        match timeout_at(deadline, Conversation::open(&self.address)).await {
+            Ok(result) => result,
+            Err(_) => Err(AskError::Silent(Rounded(self.settings.limit))),
+        }
     }
 }
 
@@ -168,123 +195,151 @@ impl Plugins {
     /// SNMP.
     async fn ask_all(
         &mut self,
-        node: &mut Conversation,
-        answers: &mut Answers<'_>,
-        (address, due_seconds): (&Endpoint, i64),
-        feed: &Feed,
+        connection: &mut Conversation,
+        parser: &mut Answers<'_>,
+        address: &Endpoint,
+        due_seconds: i64,
+        context: &Feed,
     ) -> Result<(), MuninError> {
         self.present.clear();
         self.rates.forget_due(due_seconds);
-        let (mut plugins, mut failed) = (Vec::new(), Ok(()));
-        for host in node.hosts().await? {
-            let listed = node.ask(&format!("list {host}")).await?;
+
+        let mut plugins = Vec::new();
+        for host in connection.hosts().await? {
+            let plugin_list = connection.ask(&format!("list {host}")).await?;
             let host = name_of(&host, address);
-            for plugin in listed.split_whitespace().filter(|plugin| !self.rates.rests(host, plugin)) {
-                answers.count(kept_bytes(host, plugin))?;
+            for plugin in plugin_list.split_whitespace().filter(|plugin| !self.rates.rests(host, plugin)) {
+                parser.count(kept_bytes(host, plugin))?;
                 plugins.push((host.to_owned(), plugin.to_owned()));
             }
         }
         plugins.sort_by_key(|(_, plugin)| self.slow.contains(plugin));
+
+        let mut result = Ok(());
         for (host, plugin) in plugins {
             plugin.clone_into(&mut self.present);
-            answers.begin(&host, &plugin);
-            match ask_plugin(&plugin, node, answers, feed).await {
+            parser.begin(&host, &plugin);
+            match ask_plugin(&plugin, connection, parser, context).await {
                 Ok(0) => {}
                 Ok(rate_seconds) => self.rates.ran(&host, &plugin, due_seconds, rate_seconds),
-                Err(fault @ MuninError::Plugin(..)) => failed = Err(fault),
+                // A failing plugin must not keep the others from running.
+                Err(error @ MuninError::Plugin(..)) => result = Err(error),
                 Err(error) => return Err(error),
             }
-            answers.end()?;
+            parser.end()?;
         }
-        failed
+        result
     }
 
     /// Attributes the timeout to the current plugin.
-    fn too_slow(&mut self, limit: Duration) -> MuninError {
+    fn too_slow(&mut self, time_limit: Duration) -> MuninError {
         if self.present.is_empty() {
-            return AskError::Silent(Rounded(limit)).into();
+            return AskError::Silent(Rounded(time_limit)).into();
         }
+
         self.slow.insert(self.present.clone());
-        MuninError::Slow(self.present.clone(), Rounded(limit))
+        MuninError::Slow(self.present.clone(), Rounded(time_limit))
     }
 }
 
 /// Queries one plugin for its configuration and values. Returns its `update_rate` in seconds, or 0.
 async fn ask_plugin(
     plugin: &str,
-    node: &mut Conversation,
-    answers: &mut Answers<'_>,
-    feed: &Feed,
+    connection: &mut Conversation,
+    parser: &mut Answers<'_>,
+    context: &Feed,
 ) -> Result<i64, MuninError> {
-    let mut rate = RateReader::default();
+    let mut rate_parser = RateReader::default();
     for command in ["config", "fetch"] {
-        node.send(&format!("{command} {plugin}")).await?;
-        let mut fault = None;
-        while let Some(line) = node.next().await? {
-            if PLUGIN_FAULTS.contains(&&*line) {
-                fault = Some(line[2..].to_owned());
+        connection.send(&format!("{command} {plugin}")).await?;
+
+        let mut plugin_error = None;
+        while let Some(line) = connection.next().await? {
+            if PLUGIN_FAULTS.contains(&line.as_str()) {
+                plugin_error = Some(line.trim_start_matches("# ").to_owned());
             }
             if command == "config" {
-                rate.read(&line);
+                rate_parser.read(&line);
             }
-            take(&line, answers, feed).await?;
+            take(&line, parser, context).await?;
         }
+
         // Without the plugin's configuration, its values would get incorrect names.
-        if let Some(fault) = fault {
-            return Err(MuninError::Plugin(plugin.to_owned(), fault));
+        if let Some(reason) = plugin_error {
+            return Err(MuninError::Plugin(plugin.to_owned(), reason));
         }
+
         // With `dirtyconfig`, the `config` response may already contain the values.
-        if answers.has_values() {
+        if parser.has_values() {
             break;
         }
     }
-    Ok(rate.seconds())
+    Ok(rate_parser.seconds())
 }
 
 /// Processes one response line, and commits the finished metrics once they fill a chunk.
-async fn take(line: &str, answers: &mut Answers<'_>, feed: &Feed) -> Result<(), MuninError> {
-    answers.read(line)?;
-    if answers.lines().len() >= PIECE_BYTES {
-        feed.commit(answers.lines()).await?;
+async fn take(line: &str, parser: &mut Answers<'_>, context: &Feed) -> Result<(), MuninError> {
+    parser.read(line)?;
+    if parser.lines().len() >= PIECE_BYTES {
+        context.commit(parser.lines()).await?;
     }
     Ok(())
 }
 
 /// Fetches everything since the saved position. A long history needs several requests.
 async fn fetch_history(
-    node: &mut Conversation,
-    answers: &mut Answers<'_>,
-    (positions, address): (&Positions, &str),
-    limit: Duration,
-    feed: &Feed,
+    connection: &mut Conversation,
+    parser: &mut Answers<'_>,
+    positions: &Positions,
+    address: &str,
+    time_limit: Duration,
+    context: &Feed,
 ) -> Result<(), MuninError> {
-    let now = feed.clock.now_seconds();
-    let known = positions.get(address).await;
-    let mut since = known.map_or(now - FIRST_HISTORY_SECONDS, |known| known.min(now) - OVERLAP_SECONDS);
-    let mut newest = since;
+    let now = context.clock.now_seconds();
+    let mut position = match positions.get(address).await {
+        Some(saved_position) => saved_position.min(now) - OVERLAP_SECONDS,
+        None => now - FIRST_HISTORY_SECONDS,
+    };
+    let mut newest_timestamp = position;
+
     loop {
-        node.send(&format!("spoolfetch {}", since.max(0))).await?;
-        let mut deadline = Instant::now() + limit;
-        let no_value = |_| MuninError::NoValue(Rounded(limit));
-        while let Some(line) = timeout_at(deadline, node.next()).await.map_err(no_value)?? {
-            // The line after a graph's values may block on the spool, so it also resets the deadline.
-            let had_values = answers.has_values();
-            take(&line, answers, feed).await?;
-            if had_values != answers.has_values() || line.contains(".value") {
-                deadline = Instant::now() + limit;
-            }
-        }
-        answers.end()?;
-        feed.commit(answers.lines()).await?;
-        since = match answers.take_progress() {
+        connection.send(&format!("spoolfetch {}", position.max(0))).await?;
+        read_history_response(connection, parser, time_limit, context).await?;
+        parser.end()?;
+        context.commit(parser.lines()).await?;
+
+        position = match parser.take_progress() {
             Some((earliest, latest)) => {
-                newest = newest.max(latest);
+                newest_timestamp = newest_timestamp.max(latest);
                 earliest
             }
             // The lagging graphs have no more data. Continue with the others.
-            None if since < newest => newest,
+            None if position < newest_timestamp => newest_timestamp,
             None => return Ok(()),
         };
-        positions.set(address, since).await;
+        positions.set(address, position).await;
+    }
+}
+
+/// Processes the response to one `spoolfetch`. Fails if no value arrives for `time_limit`.
+async fn read_history_response(
+    connection: &mut Conversation,
+    parser: &mut Answers<'_>,
+    time_limit: Duration,
+    context: &Feed,
+) -> Result<(), MuninError> {
+    let mut deadline = Instant::now() + time_limit;
+    loop {
+        let Ok(result) = timeout_at(deadline, connection.next()).await else {
+            return Err(MuninError::NoValue(Rounded(time_limit)));
+        };
+        let Some(line) = result? else { return Ok(()) };
+
+        // The line after a graph's values may block on the spool, so it also resets the deadline.
+        let had_values = parser.has_values();
+        take(&line, parser, context).await?;
+        if had_values != parser.has_values() || line.contains(".value") {
+            deadline = Instant::now() + time_limit;
+        }
     }
 }

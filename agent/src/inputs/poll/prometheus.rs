@@ -27,6 +27,12 @@ use crate::clients::turn::Turn;
 use crate::ingest::intake::PendingCommit;
 use crate::inputs::poll::{Answer, Ask, Feed, MEMORY_BYTES, PIECE_BYTES};
 
+/// The default scrape timeout of Prometheus.
+const TRIAL_SCRAPE_TIMEOUT: Duration = Duration::from_secs(10);
+const TRIAL_SCRAPE_MEMORY_BYTES: usize = MEMORY_BYTES / 16;
+/// A response is parsed in small steps, because the generated names may be much longer than the scraped lines.
+const PARSE_STEP_BYTES: usize = PIECE_BYTES / 16;
+
 /// Scrapes one exporter.
 pub(crate) struct Scraper {
     exporter: Exporter,
@@ -57,99 +63,115 @@ pub(crate) enum ScrapeError {
 
 /// Scrapes `exporter` once without storing anything. Reports the number of samples and any lines that would be skipped.
 pub(crate) async fn try_out(exporter: &Exporter) -> Result<String, ScrapeError> {
-    /// The default scrape timeout of Prometheus.
-    const LIMIT: Duration = Duration::from_secs(10);
-    let mut page = open(exporter, LIMIT).await?;
-    let mut samples = Samples::new(exporter, 0, &Budget::new(MEMORY_BYTES / 16));
-    while let Some(piece) = page.next().await? {
-        samples.read(&piece);
-        samples.lines()?.clear();
+    let mut response = open(exporter, TRIAL_SCRAPE_TIMEOUT).await?;
+    let mut parser = Samples::new(exporter, 0, &Budget::new(TRIAL_SCRAPE_MEMORY_BYTES));
+
+    while let Some(chunk) = response.next().await? {
+        parser.read(&chunk);
+        parser.lines()?.clear();
     }
-    samples.end();
-    samples.lines()?;
-    let left_out = samples.left_out().map(|told| format!("; {told}")).unwrap_or_default();
-    Ok(format!("it exposes {} samples{left_out}", samples.count()))
+    parser.end();
+    parser.lines()?;
+
+    let warning = parser.left_out().map(|summary| format!("; {summary}")).unwrap_or_default();
+    Ok(format!("it exposes {} samples{warning}", parser.count()))
 }
 
-/// Sends the scrape request to `exporter`, with a timeout of `limit`.
-async fn open(exporter: &Exporter, limit: Duration) -> Result<Page, ScrapeError> {
+/// Sends the scrape request to `exporter`.
+async fn open(exporter: &Exporter, timeout: Duration) -> Result<Page, ScrapeError> {
     let mut headers = vec![
         ("accept", "text/plain;version=0.0.4,*/*;q=0.1".to_owned()),
         ("user-agent", format!("packetboat/{}", env!("CARGO_PKG_VERSION"))),
         // Lets an exporter that probes an unreachable target time out first, and report the failure as a metric.
-        ("x-prometheus-scrape-timeout-seconds", limit.as_secs_f64().to_string()),
+        ("x-prometheus-scrape-timeout-seconds", timeout.as_secs_f64().to_string()),
     ];
-    let login = passcode::authorization(exporter.login.as_deref(), exporter.passcode_file.as_deref()).await?;
-    headers.extend(login.map(|login| ("authorization", login)));
-    match Page::open(&exporter.url.to_string().parse()?, &headers, limit, &TlsOnce::new(exporter.tls.clone()))
-        .await
-    {
+    let authorization =
+        passcode::authorization(exporter.login.as_deref(), exporter.passcode_file.as_deref()).await?;
+    if let Some(authorization) = authorization {
+        headers.push(("authorization", authorization));
+    }
+
+    let uri = exporter.url.to_string().parse()?;
+    let tls = TlsOnce::new(exporter.tls.clone());
+    match Page::open(&uri, &headers, timeout, &tls).await {
+        Ok(response) => Ok(response),
         Err(GetError::Status(status @ (StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN), _)) => {
             Err(ScrapeError::Denied(status))
         }
-        opened => Ok(opened?),
+        Err(error) => Err(error.into()),
     }
 }
 
 impl Ask for Scraper {
-    async fn ask(&mut self, due_seconds: i64, feed: &Feed) -> Answer {
-        let began = Instant::now();
-        let mut samples = Samples::new(&self.exporter, due_seconds, &feed.memory);
+    async fn ask(&mut self, due_seconds: i64, context: &Feed) -> Answer {
+        let started_at = Instant::now();
+        let mut parser = Samples::new(&self.exporter, due_seconds, &context.memory);
         let mut pending = PendingCommit::default();
-        let scraped = self.scrape(&mut samples, feed, &mut pending).await;
-        let own = [
-            ("up", f64::from(u8::from(scraped.is_ok()))),
-            ("scrape_duration_seconds", began.elapsed().as_secs_f64()),
-            ("scrape_samples_scraped", scraped.as_ref().map_or(0.0, |()| f64::from(samples.count()))),
+        let scrape_result = self.scrape(&mut parser, context, &mut pending).await;
+
+        let is_up = scrape_result.is_ok();
+        let scrape_metrics = [
+            ("up", if is_up { 1.0 } else { 0.0 }),
+            ("scrape_duration_seconds", started_at.elapsed().as_secs_f64()),
+            ("scrape_samples_scraped", if is_up { f64::from(parser.count()) } else { 0.0 }),
         ];
         let mut lines = String::new();
-        for (metric, value) in own {
+        for (metric, value) in scrape_metrics {
             let mut name = String::new();
             names::write(&self.exporter, metric, Labels::default(), &mut name);
             // An exporter's own `up` takes precedence, as in Prometheus.
-            if scraped.is_err() || !samples.has(&name) {
+            if !is_up || !parser.has(&name) {
                 // Writing into a String cannot fail.
                 _ = writeln!(lines, "{name} {value} {due_seconds}");
             }
         }
-        let left_out = samples.left_out();
-        self.present = Some(samples.mark_stale(self.present.take(), &mut lines));
-        pending.add(feed.hand_over(&mut lines).await);
-        let told = pending.settled().await;
-        match scraped.and_then(|()| Ok(told?)) {
-            Ok(()) => left_out.map_or(Answer::Complete, Answer::Partial),
-            Err(error) => Answer::Failed(error.to_string()),
+
+        let skipped_lines = parser.left_out();
+        self.present = Some(parser.mark_stale(self.present.take(), &mut lines));
+        pending.add(context.hand_over(&mut lines).await);
+        let commit_result = pending.settled().await;
+
+        if let Err(error) = scrape_result {
+            return Answer::Failed(error.to_string());
+        }
+        if let Err(error) = commit_result {
+            return Answer::Failed(ScrapeError::NotCommitted(error).to_string());
+        }
+        match skipped_lines {
+            Some(summary) => Answer::Partial(summary),
+            None => Answer::Complete,
         }
     }
 }
 
 impl Scraper {
-    /// Creates a scraper for `exporter`, with a timeout of `limit`.
-    pub(crate) fn new(exporter: Exporter, limit: Duration) -> Self {
-        Self { exporter, limit, present: None }
+    /// Creates a scraper for `exporter`.
+    pub(crate) fn new(exporter: Exporter, timeout: Duration) -> Self {
+        Self { exporter, limit: timeout, present: None }
     }
 
-    /// Passes the scraped samples to `feed`, and adds their commits to `pending`.
+    /// Passes the scraped samples to `context`, and adds their commits to `pending`.
     async fn scrape(
         &self,
-        samples: &mut Samples<'_>,
-        feed: &Feed,
+        parser: &mut Samples<'_>,
+        context: &Feed,
         pending: &mut PendingCommit,
     ) -> Result<(), ScrapeError> {
-        let mut page = open(&self.exporter, self.limit).await?;
-        let mut turn = Turn::default();
-        while let Some(piece) = page.next().await? {
-            // Use small chunks, because the generated names may be much longer than the scraped lines.
-            for part in piece.chunks(PIECE_BYTES / 16) {
-                samples.read(part);
-                if samples.waiting_bytes() >= PIECE_BYTES {
-                    pending.add(feed.hand_over(samples.lines()?).await);
+        let mut response = open(&self.exporter, self.limit).await?;
+
+        let mut yield_budget = Turn::default();
+        while let Some(chunk) = response.next().await? {
+            for part in chunk.chunks(PARSE_STEP_BYTES) {
+                parser.read(part);
+                if parser.waiting_bytes() >= PIECE_BYTES {
+                    pending.add(context.hand_over(parser.lines()?).await);
                 }
             }
-            turn.processed(piece.len()).await;
+            yield_budget.processed(chunk.len()).await;
         }
-        samples.end();
-        pending.add(feed.hand_over(samples.lines()?).await);
+
+        parser.end();
+        pending.add(context.hand_over(parser.lines()?).await);
         Ok(())
     }
 }

@@ -4,6 +4,7 @@
 //! A field's type may follow its value, so values are buffered until their graph is complete.
 
 use std::collections::HashMap;
+use std::collections::hash_map::Entry;
 use std::fmt::Write as _;
 use std::hash::{BuildHasher, RandomState};
 
@@ -19,6 +20,8 @@ const NO_CATEGORY: &str = "other";
 const METRICS_MAX: usize = 100_000;
 /// An ordinary node buffers less than this much configuration and value data.
 const ORDINARY_BYTES: usize = 1024 * 1024;
+/// Reservations are rounded up to this size, so that most lines do not change them.
+const RESERVATION_STEP_BYTES: usize = 16 * 1024;
 /// The memory overhead per entry, excluding its strings.
 const ENTRY_BYTES: usize = 128;
 /// Timestamps further in the future than this are attributed to clock skew.
@@ -60,12 +63,14 @@ pub(super) struct Answers<'a> {
     progress: HashMap<String, i64>,
     /// The total size of the collections above.
     kept_bytes: usize,
-    /// Reservations from the shared poll budget: one for the first [`ORDINARY_BYTES`], and one for the rest.
-    memory: [Share; 2],
+    /// The reservation from the shared poll budget for the first [`ORDINARY_BYTES`].
+    ordinary_memory: Share,
+    /// The reservation for the rest.
+    excess_memory: Share,
     lines: String,
 }
 
-/// A field that is not a gauge.
+/// The configuration of a field, which determines its rate.
 #[derive(Debug, Clone, Copy, Default)]
 struct Counter {
     kind: Kind,
@@ -105,21 +110,21 @@ impl Newest {
     /// Expires metrics that are no longer reported.
     pub(super) fn forget_old(&mut self, now_seconds: i64) {
         // The clock may have been set back.
-        let remembered = now_seconds - REMEMBERED_SECONDS..=now_seconds + AHEAD_SECONDS_MAX;
-        self.readings.retain(|_, reading| remembered.contains(&reading.seconds));
+        let valid_times = now_seconds - REMEMBERED_SECONDS..=now_seconds + AHEAD_SECONDS_MAX;
+        self.readings.retain(|_, reading| valid_times.contains(&reading.seconds));
     }
 }
 
 impl<'a> Answers<'a> {
     pub(super) fn new(
         settings: &'a MuninSettings,
-        newest: &'a mut Newest,
+        latest_readings: &'a mut Newest,
         now_seconds: i64,
         memory: &Budget,
     ) -> Self {
         Self {
             settings,
-            newest,
+            newest: latest_readings,
             host: String::new(),
             now_seconds,
             graph: String::new(),
@@ -127,7 +132,8 @@ impl<'a> Answers<'a> {
             categories: HashMap::new(),
             counters: HashMap::new(),
             kept_bytes: 0,
-            memory: [memory.share(None), Greedy::LargeMuninNodes.share(memory)],
+            ordinary_memory: memory.share(None),
+            excess_memory: Greedy::LargeMuninNodes.share(memory),
             lines: String::new(),
             progress: HashMap::new(),
         }
@@ -135,8 +141,10 @@ impl<'a> Answers<'a> {
 
     /// Starts the responses for `plugin` on `host`.
     pub(super) fn begin(&mut self, host: &str, plugin: &str) {
-        self.kept_bytes -=
-            self.counters.drain().map(|((graph, field), _)| kept_bytes(&graph, &field)).sum::<usize>();
+        for ((graph, field), _) in self.counters.drain() {
+            self.kept_bytes -= kept_bytes(&graph, &field);
+        }
+
         host.clone_into(&mut self.host);
         plugin.clone_into(&mut self.graph);
     }
@@ -145,15 +153,17 @@ impl<'a> Answers<'a> {
     pub(super) fn read(&mut self, line: &str) -> Result<(), TooMany> {
         let (key, value) = line.trim_start().split_once([' ', '\t']).unwrap_or((line, ""));
         let value = value.trim();
+
         match key.rsplit_once('.') {
             None if key == "multigraph" => {
                 self.end()?;
                 value.clone_into(&mut self.graph);
             }
             None if key == "graph_category" => {
-                let before = self.categories.insert(self.graph.clone(), value.to_owned());
                 self.kept_bytes += kept_bytes(&self.graph, value);
-                self.kept_bytes -= before.map_or(0, |before| kept_bytes(&self.graph, &before));
+                if let Some(old_category) = self.categories.insert(self.graph.clone(), value.to_owned()) {
+                    self.kept_bytes -= kept_bytes(&self.graph, &old_category);
+                }
             }
             Some((field, "value")) => {
                 self.values.push((field.to_owned(), value.to_owned()));
@@ -163,21 +173,30 @@ impl<'a> Answers<'a> {
             Some((field, "min")) => self.counter(field).min = value.parse().ok(),
             _ => {}
         }
-        self.count(0)
+
+        self.enforce_limits()
     }
 
     /// Accounts for `bytes` more buffered bytes in this poll, and checks the limits.
     pub(super) fn count(&mut self, bytes: usize) -> Result<(), TooMany> {
         self.kept_bytes += bytes;
+        self.enforce_limits()
+    }
+
+    /// Checks the number of metrics, and reserves memory for everything that is buffered.
+    fn enforce_limits(&mut self) -> Result<(), TooMany> {
         if self.newest.readings.len() > METRICS_MAX {
             return Err(TooMany::Metrics);
         }
-        // Round up, so that most lines do not change the reservations.
-        let waiting = (self.kept_bytes + self.lines.len()).next_multiple_of(16 * 1024);
-        let [ordinary, rest] = &mut self.memory;
-        let fits = ordinary.resize(waiting.min(ORDINARY_BYTES))
-            && rest.resize(waiting.saturating_sub(ORDINARY_BYTES));
-        fits.then_some(()).ok_or(TooMany::Bytes)
+
+        let needed_bytes = (self.kept_bytes + self.lines.len()).next_multiple_of(RESERVATION_STEP_BYTES);
+        if !self.ordinary_memory.resize(needed_bytes.min(ORDINARY_BYTES)) {
+            return Err(TooMany::Bytes);
+        }
+        if !self.excess_memory.resize(needed_bytes.saturating_sub(ORDINARY_BYTES)) {
+            return Err(TooMany::Bytes);
+        }
+        Ok(())
     }
 
     /// Whether the current graph has values.
@@ -190,7 +209,7 @@ impl<'a> Answers<'a> {
         for (field, value) in std::mem::take(&mut self.values) {
             self.kept_bytes -= kept_bytes(&field, &value);
             self.finish(&field, &value);
-            self.count(0)?;
+            self.enforce_limits()?;
         }
         Ok(())
     }
@@ -205,65 +224,92 @@ impl<'a> Answers<'a> {
     pub(super) fn take_progress(&mut self) -> Option<(i64, i64)> {
         let times = std::mem::take(&mut self.progress);
         self.kept_bytes -= times.keys().map(|graph| kept_bytes(graph, "")).sum::<usize>();
-        times.values().copied().min().zip(times.values().copied().max())
+
+        let earliest = *times.values().min()?;
+        let latest = *times.values().max()?;
+        Some((earliest, latest))
     }
 
     fn counter(&mut self, field: &str) -> &mut Counter {
-        let place = (self.graph.clone(), field.to_owned());
-        let bytes = kept_bytes(&place.0, &place.1);
-        self.counters.entry(place).or_insert_with(|| {
-            self.kept_bytes += bytes;
-            Counter::default()
-        })
+        match self.counters.entry((self.graph.clone(), field.to_owned())) {
+            Entry::Occupied(entry) => entry.into_mut(),
+            Entry::Vacant(entry) => {
+                self.kept_bytes += kept_bytes(&self.graph, field);
+                entry.insert(Counter::default())
+            }
+        }
     }
 
-    fn finish(&mut self, field: &str, written: &str) {
-        let (seconds, value) = match written.split_once(':') {
+    /// Writes the line for one value of the current graph. `text` is `VALUE` or `TIMESTAMP:VALUE`.
+    fn finish(&mut self, field: &str, text: &str) {
+        let (seconds, value) = match text.split_once(':') {
             Some((time, value)) => (time.parse().unwrap_or(self.now_seconds), value),
-            None => (self.now_seconds, written),
+            None => (self.now_seconds, text),
         };
+
         // `U` means unknown. Some plugins write an empty value instead.
-        if matches!(value, "U" | "") || !(0..=self.now_seconds + AHEAD_SECONDS_MAX).contains(&seconds) {
+        if matches!(value, "U" | "") {
             return;
         }
+        let valid_times = 0..=self.now_seconds + AHEAD_SECONDS_MAX;
+        if !valid_times.contains(&seconds) {
+            return;
+        }
+
+        let name = self.metric_name(field);
+        let name_hash = self.newest.hasher.hash_one(&name);
+        let current = Reading { seconds, value: value.parse().unwrap_or(f64::NAN) };
+        let previous = self.newest.readings.get(&name_hash).copied();
+
+        // Deduplicate: a node repeats the values from its recent runs.
+        if previous.is_some_and(|previous| previous.seconds >= seconds) {
+            return;
+        }
+        self.record_progress(seconds);
+
+        let config = self.counters.get(&(self.graph.clone(), field.to_owned())).copied().unwrap_or_default();
+        let is_rate = self.settings.rate && config.kind != Kind::Gauge && current.value.is_finite();
+        // Writing into a String cannot fail.
+        if !is_rate {
+            _ = writeln!(self.lines, "{name} {value} {seconds}");
+        } else if let Some(previous) = previous
+            && let Some(rate) = config.rate(previous, current)
+        {
+            _ = writeln!(self.lines, "{name} {rate} {seconds}");
+        }
+
+        self.newest.readings.insert(name_hash, current);
+    }
+
+    fn metric_name(&self, field: &str) -> String {
         let mut name = String::new();
-        self.settings.name.write(&self.host, &mut name, |told, name| match told {
+        self.settings.name.write(&self.host, &mut name, |placeholder, name| match placeholder {
             "category" => write_word(self.category(), name),
             "plugin" => write_path(self.graph.split('.'), name),
             _ => write_word(field, name),
         });
-        let now = Reading { seconds, value: value.parse().unwrap_or(f64::NAN) };
-        let key = self.newest.hasher.hash_one(&name);
-        let before = self.newest.readings.get(&key).copied();
-        // Deduplicate: a node repeats the values from its recent runs.
-        if before.is_some_and(|before| before.seconds >= seconds) {
-            return;
-        }
-        let newest = self.progress.entry(self.graph.clone()).or_insert_with(|| {
+        name
+    }
+
+    /// Records that the current graph has a new value with the timestamp `seconds`.
+    fn record_progress(&mut self, seconds: i64) {
+        if let Some(latest) = self.progress.get_mut(&self.graph) {
+            *latest = seconds.max(*latest);
+        } else {
             self.kept_bytes += kept_bytes(&self.graph, "");
-            seconds
-        });
-        *newest = seconds.max(*newest);
-        let counter = self.counters.get(&(self.graph.clone(), field.to_owned())).copied().unwrap_or_default();
-        let is_rate = self.settings.rate && counter.kind != Kind::Gauge && now.value.is_finite();
-        // Writing into a String cannot fail.
-        if !is_rate {
-            _ = writeln!(self.lines, "{name} {value} {seconds}");
-        } else if let Some(rate) = before.and_then(|before| counter.rate(before, now)) {
-            _ = writeln!(self.lines, "{name} {rate} {seconds}");
+            self.progress.insert(self.graph.clone(), seconds);
         }
-        self.newest.readings.insert(key, now);
     }
 
     /// Returns the current graph's category. A nested graph may inherit it from its parent.
     fn category(&self) -> &str {
-        let mut graph = &*self.graph;
+        let mut graph = self.graph.as_str();
         loop {
-            match (self.categories.get(graph), graph.rsplit_once('.')) {
-                (Some(category), _) => return category,
-                (None, Some((parent, _))) => graph = parent,
-                (None, None) => return NO_CATEGORY,
+            if let Some(category) = self.categories.get(graph) {
+                return category;
             }
+            let Some((parent, _)) = graph.rsplit_once('.') else { return NO_CATEGORY };
+            graph = parent;
         }
     }
 }
@@ -286,13 +332,15 @@ impl Kind {
 
 impl Counter {
     /// Returns the change per second, or `None` after a counter reset.
-    fn rate(self, before: Reading, now: Reading) -> Option<f64> {
+    fn rate(self, previous: Reading, current: Reading) -> Option<f64> {
         #[expect(clippy::cast_precision_loss, reason = "the readings are at most a few days apart")]
-        let seconds = (now.seconds - before.seconds) as f64;
-        let growth = if self.kind == Kind::Absolute { now.value } else { now.value - before.value };
-        let min = if self.kind == Kind::Counter { Some(0.0) } else { self.min };
+        let seconds = (current.seconds - previous.seconds) as f64;
+        let growth = if self.kind == Kind::Absolute { current.value } else { current.value - previous.value };
         let rate = growth / seconds;
-        (rate.is_finite() && min.is_none_or(|min| rate >= min)).then_some(rate)
+
+        let min_rate = if self.kind == Kind::Counter { Some(0.0) } else { self.min };
+        let is_valid = rate.is_finite() && min_rate.is_none_or(|min_rate| rate >= min_rate);
+        if is_valid { Some(rate) } else { None }
     }
 }
 

@@ -14,11 +14,14 @@ impl ClaimedNames {
     /// Reserves the names that `template` generates for `host`, replacing any earlier claim by `node`. If another node
     /// owns the names, returns that node as the error.
     pub(super) fn claim(&self, template: &NameTemplate, host: &str, node: &str) -> Result<(), String> {
-        let mut names = String::new();
-        template.write(host, &mut names, |told, names| names.push_str(told));
-        let mut claimed = self.0.lock();
-        claimed.retain(|other, owner| owner != node || *other == names);
-        let owner = claimed.entry(names).or_insert_with(|| node.to_owned());
+        // With the host filled in, the template stands for all metric names of the node.
+        let mut pattern = String::new();
+        template.write(host, &mut pattern, |placeholder, pattern| pattern.push_str(placeholder));
+
+        let mut owners = self.0.lock();
+        owners.retain(|claimed_pattern, owner| owner != node || *claimed_pattern == pattern);
+
+        let owner = owners.entry(pattern).or_insert_with(|| node.to_owned());
         if owner == node { Ok(()) } else { Err(owner.clone()) }
     }
 
@@ -44,18 +47,21 @@ mod tests {
                 PollTarget::Prometheus(_) => panic!("not munin"),
             }
         };
-        let claimed = ClaimedNames::default();
+        let claims = ClaimedNames::default();
         let full = template("a.{host}.{plugin}.{field}");
         let short = template("a.{short_host}.{plugin}.{field}");
-        assert_eq!(claimed.claim(&full, "web1.eu", "one:4949"), Ok(()));
-        assert_eq!(claimed.claim(&full, "web1.eu", "one:4949"), Ok(()), "each poll renews the claim");
-        assert_eq!(claimed.claim(&full, "web1.eu", "two:4949"), Err("one:4949".to_owned()));
-        assert_eq!(claimed.claim(&full, "web1.us", "two:4949"), Ok(()));
-        assert_eq!(claimed.claim(&short, "web1.eu", "one:4949"), Ok(()));
-        assert_eq!(claimed.claim(&short, "web1.us", "two:4949"), Err("one:4949".to_owned()));
-        assert_eq!(claimed.claim(&short, "web3.eu", "one:4949"), Ok(()), "it has another name now");
-        assert_eq!(claimed.claim(&short, "web1.us", "two:4949"), Ok(()));
-        claimed.release("two:4949");
-        assert_eq!(claimed.claim(&short, "web1.us", "one:4949"), Ok(()));
+
+        assert_eq!(claims.claim(&full, "web1.eu", "one:4949"), Ok(()));
+        assert_eq!(claims.claim(&full, "web1.eu", "one:4949"), Ok(()), "each poll renews the claim");
+        assert_eq!(claims.claim(&full, "web1.eu", "two:4949"), Err("one:4949".to_owned()));
+        assert_eq!(claims.claim(&full, "web1.us", "two:4949"), Ok(()));
+
+        assert_eq!(claims.claim(&short, "web1.eu", "one:4949"), Ok(()));
+        assert_eq!(claims.claim(&short, "web1.us", "two:4949"), Err("one:4949".to_owned()));
+        assert_eq!(claims.claim(&short, "web3.eu", "one:4949"), Ok(()), "it has another name now");
+        assert_eq!(claims.claim(&short, "web1.us", "two:4949"), Ok(()));
+
+        claims.release("two:4949");
+        assert_eq!(claims.claim(&short, "web1.us", "one:4949"), Ok(()));
     }
 }

@@ -28,6 +28,8 @@ const NAME_BYTES_MAX: usize = 255;
 const GREETING: &str = "# munin node at ";
 /// The response to the first command from a node with `tls enabled` or `tls paranoid`.
 const WANTS_TLS: &str = "# I require TLS";
+/// The line that ends a multi-line response.
+const END_OF_RESPONSE: &str = ".";
 
 /// A connection that is ready for commands.
 #[derive(Debug)]
@@ -66,23 +68,26 @@ impl Conversation {
     /// Connects to a node, reads its greeting, and negotiates capabilities.
     pub(crate) async fn open(node: &Endpoint) -> Result<Self, AskError> {
         let stream = dial_endpoint(node, CONNECT_TIMEOUT).await?;
-        let mut conversation =
-            Self { stream: BufReader::new(stream), host: String::new(), has_history: false };
-        let greeting = match conversation.line(GREETING_TIME).await {
+        let mut connection = Self { stream: BufReader::new(stream), host: String::new(), has_history: false };
+
+        let greeting = match connection.line(GREETING_TIME).await {
+            Ok(greeting) => greeting,
             Err(AskError::Closed) => return Err(AskError::NotAllowed),
-            greeting => greeting?,
+            Err(error) => return Err(error),
         };
-        match greeting.strip_prefix(GREETING).filter(|host| host.len() <= NAME_BYTES_MAX) {
-            Some(host) => conversation.host = host.trim().to_owned(),
-            None => return Err(not_munin(&greeting)),
-        }
-        conversation.send("cap multigraph dirtyconfig").await?;
-        let abilities = conversation.line(GREETING_TIME).await?;
-        if abilities.starts_with(WANTS_TLS) {
+        connection.host = match greeting.strip_prefix(GREETING) {
+            Some(host) if host.len() <= NAME_BYTES_MAX => host.trim().to_owned(),
+            _ => return Err(not_munin(&greeting)),
+        };
+
+        connection.send("cap multigraph dirtyconfig").await?;
+        let capabilities = connection.line(GREETING_TIME).await?;
+        if capabilities.starts_with(WANTS_TLS) {
             return Err(AskError::WantsTls);
         }
-        conversation.has_history = abilities.split(' ').any(|ability| ability == "spool");
-        Ok(conversation)
+        connection.has_history = capabilities.split(' ').any(|capability| capability == "spool");
+
+        Ok(connection)
     }
 
     /// Sends a command.
@@ -99,16 +104,20 @@ impl Conversation {
     /// Returns the hosts that the node reports for. Minimal munin-nodes do not support `nodes`, and report only for
     /// themselves.
     pub(super) async fn hosts(&mut self) -> Result<Vec<String>, AskError> {
-        let (mut hosts, mut bytes, mut line) = (Vec::new(), 0, self.ask("nodes").await?);
+        let mut line = self.ask("nodes").await?;
         if line.starts_with('#') {
             return Ok(vec![self.host.clone()]);
         }
-        while line != "." {
+
+        let mut hosts = Vec::new();
+        let mut bytes = 0;
+        while line != END_OF_RESPONSE {
             // Even an empty line uses memory.
             bytes += line.len() + size_of::<String>();
             if bytes > LIST_BYTES_MAX || line.len() > NAME_BYTES_MAX {
                 return Err(not_munin(&line));
             }
+
             hosts.push(line);
             line = self.line(LINE_TIME).await?;
         }
@@ -118,16 +127,17 @@ impl Conversation {
     /// Returns the next line of a dot-terminated response, or `None` at its end.
     pub(super) async fn next(&mut self) -> Result<Option<String>, AskError> {
         let line = self.line(LINE_TIME).await?;
-        Ok((line != ".").then_some(line))
+        if line == END_OF_RESPONSE { Ok(None) } else { Ok(Some(line)) }
     }
 
-    async fn line(&mut self, limit: Duration) -> Result<String, AskError> {
+    async fn line(&mut self, time_limit: Duration) -> Result<String, AskError> {
         let mut line = Vec::new();
-        let mut bounded = (&mut self.stream).take(LINE_BYTES_MAX);
-        match timeout(limit, bounded.read_until(b'\n', &mut line)).await {
-            Ok(read) => read?,
-            Err(_) => return Err(AskError::Silent(Rounded(limit))),
+        let mut reader = (&mut self.stream).take(LINE_BYTES_MAX);
+        match timeout(time_limit, reader.read_until(b'\n', &mut line)).await {
+            Ok(result) => result?,
+            Err(_) => return Err(AskError::Silent(Rounded(time_limit))),
         };
+
         let line_text = String::from_utf8_lossy(&line);
         match line_text.strip_suffix('\n') {
             Some(line) => Ok(line.strip_suffix('\r').unwrap_or(line).to_owned()),
@@ -138,6 +148,6 @@ impl Conversation {
 }
 
 fn not_munin(line: &str) -> AskError {
-    const SHOWN_CHARS: usize = 60;
-    AskError::NotMunin(line.chars().take(SHOWN_CHARS).collect())
+    const MAX_QUOTED_CHARS: usize = 60;
+    AskError::NotMunin(line.chars().take(MAX_QUOTED_CHARS).collect())
 }

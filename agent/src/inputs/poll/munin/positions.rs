@@ -12,7 +12,7 @@ use tokio::sync::Mutex;
 
 use crate::state_file;
 
-const FILE: &str = "munin.json";
+const FILE_NAME: &str = "munin.json";
 
 /// The positions by node, in seconds since the Unix epoch. Cheap to clone.
 #[derive(Debug, Clone)]
@@ -27,18 +27,17 @@ struct Inner {
 impl Positions {
     /// Reads the file from the spool directory `dir`.
     pub(crate) async fn read(dir: &Path) -> Self {
-        let path = dir.join(FILE);
-        let known = match fs::read(&path).await {
-            Ok(text) => serde_json::from_slice(&text).map_err(io::Error::from),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(BTreeMap::new()),
-            Err(error) => Err(error),
+        let path = dir.join(FILE_NAME);
+        let positions = match read_positions(&path).await {
+            Ok(positions) => positions,
+            Err(error) => {
+                let path = path.display();
+                tracing::warn!(%path, %error, "cannot read the munin position file; fetching the last day from each munin-node again");
+                BTreeMap::new()
+            }
         };
-        let known = known.unwrap_or_else(|error| {
-            let path = path.display();
-            tracing::warn!(%path, %error, "cannot read the munin position file; fetching the last day from each munin-node again");
-            BTreeMap::new()
-        });
-        Self(Arc::new(Inner { path, known: known.into() }))
+
+        Self(Arc::new(Inner { path, known: positions.into() }))
     }
 
     /// Returns how far the history of `node` has been fetched, or `None` if it never was.
@@ -48,17 +47,26 @@ impl Positions {
 
     /// Records that everything up to `seconds` is committed.
     pub(super) async fn set(&self, node: &str, seconds: i64) {
-        let mut known = self.0.known.lock().await;
-        known.insert(node.to_owned(), seconds);
-        if let Err(error) = write(&self.0.path, &known).await {
+        let mut positions = self.0.known.lock().await;
+        positions.insert(node.to_owned(), seconds);
+        if let Err(error) = write(&self.0.path, &positions).await {
             tracing::debug!(%error, "cannot save a munin-node's history position");
         }
     }
 }
 
+/// Reads the file. A missing file has no positions.
+async fn read_positions(path: &Path) -> io::Result<BTreeMap<String, i64>> {
+    match fs::read(path).await {
+        Ok(json) => Ok(serde_json::from_slice(&json)?),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(BTreeMap::new()),
+        Err(error) => Err(error),
+    }
+}
+
 /// Replaces the file atomically.
-async fn write(path: &Path, known: &BTreeMap<String, i64>) -> io::Result<()> {
-    state_file::replace(path, serde_json::to_vec(known)?).await
+async fn write(path: &Path, positions: &BTreeMap<String, i64>) -> io::Result<()> {
+    state_file::replace(path, serde_json::to_vec(positions)?).await
 }
 
 #[cfg(test)]
@@ -70,10 +78,12 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let positions = Positions::read(dir.path()).await;
         assert_eq!(positions.get("web1:4949").await, None);
+
         positions.set("web1:4949", 5).await;
         positions.set("web2:4949", 7).await;
         assert_eq!(Positions::read(dir.path()).await.get("web1:4949").await, Some(5));
-        fs::write(dir.path().join(FILE), "{ damaged").await.unwrap();
+
+        fs::write(dir.path().join(FILE_NAME), "{ damaged").await.unwrap();
         assert_eq!(Positions::read(dir.path()).await.get("web1:4949").await, None);
     }
 

@@ -21,6 +21,7 @@ pub(super) struct RateReader {
     of_graph: Option<i64>,
     /// The rate declared before the first graph.
     of_plugin: Option<i64>,
+    /// The fastest rate among the graphs before the current one.
     fastest: Option<i64>,
 }
 
@@ -30,28 +31,53 @@ impl RateReader {
         let mut words = line.split_whitespace();
         match (words.next(), words.next()) {
             (Some("update_rate"), Some(seconds)) => {
-                let rate = if self.graph.is_some() { &mut self.of_graph } else { &mut self.of_plugin };
-                *rate = rate.iter().copied().chain(seconds.parse().ok()).min();
+                if let Ok(seconds) = seconds.parse() {
+                    self.on_update_rate(seconds);
+                }
             }
-            (Some("multigraph"), Some(graph)) if graph.split('.').next() != self.graph.as_deref() => {
-                self.fastest = self.graph.is_some().then(|| self.seconds());
-                self.graph = graph.split('.').next().map(str::to_owned);
-                self.of_graph = None;
-            }
+            (Some("multigraph"), Some(graph)) => self.on_graph(graph),
             _ => {}
         }
     }
 
+    fn on_update_rate(&mut self, seconds: i64) {
+        let rate = if self.graph.is_some() { &mut self.of_graph } else { &mut self.of_plugin };
+        if rate.is_none_or(|earlier_rate| seconds < earlier_rate) {
+            *rate = Some(seconds);
+        }
+    }
+
+    fn on_graph(&mut self, graph: &str) {
+        let root_graph = graph.split_once('.').map_or(graph, |(root, _)| root);
+        if self.graph.as_deref() == Some(root_graph) {
+            return;
+        }
+
+        if self.graph.is_some() {
+            self.fastest = Some(self.seconds());
+        }
+        self.graph = Some(root_graph.to_owned());
+        self.of_graph = None;
+    }
+
     /// Returns the interval between runs, or 0 if the plugin runs on every poll.
     pub(super) fn seconds(&self) -> i64 {
-        self.of_graph.or(self.of_plugin).unwrap_or(0).min(self.fastest.unwrap_or(i64::MAX))
+        let default_rate = self.of_plugin.unwrap_or(0);
+        let graph_rate = self.of_graph.unwrap_or(default_rate);
+        match self.fastest {
+            Some(fastest_rate) => graph_rate.min(fastest_rate),
+            None => graph_rate,
+        }
     }
 }
 
 impl UpdateRates {
     /// Removes the plugins that are due at `now_seconds`, or whose last run is in the future after a clock step.
     pub(super) fn forget_due(&mut self, now_seconds: i64) {
-        self.0.retain(|_, run| (0..run.rate_seconds).contains(&(now_seconds - run.at_seconds)));
+        self.0.retain(|_, run| {
+            let elapsed_seconds = now_seconds - run.at_seconds;
+            (0..run.rate_seconds).contains(&elapsed_seconds)
+        });
     }
 
     /// Whether a plugin is not due yet.
@@ -71,7 +97,9 @@ mod tests {
 
     #[test]
     fn a_daily_plugin_runs_once_a_day() {
-        let (mut rates, mut runs) = (UpdateRates::default(), Vec::new());
+        let mut rates = UpdateRates::default();
+        let mut runs = Vec::new();
+
         for now_seconds in (0..200_000).step_by(60).chain([5]) {
             rates.forget_due(now_seconds);
             if !rates.rests("web1", "apt") {
@@ -80,6 +108,7 @@ mod tests {
             }
             assert!(!rates.rests("web2", "apt"));
         }
+
         assert_eq!(runs, [0, 86_400, 172_800, 5]);
     }
 
@@ -93,7 +122,9 @@ mod tests {
             ("update_rate 600\nmultigraph a\nmultigraph b", 600),
         ] {
             let mut reader = RateReader::default();
-            config.lines().for_each(|line| reader.read(line));
+            for line in config.lines() {
+                reader.read(line);
+            }
             assert_eq!(reader.seconds(), seconds, "{config}");
         }
     }

@@ -20,9 +20,11 @@ const NAME_BYTES_MAX: usize = LINE_BYTES_MAX - 64;
 
 /// Appends the name of a sample of `exporter`.
 pub(super) fn write(exporter: &Exporter, metric: &str, mut labels: Labels<'_>, line: &mut String) {
-    if !exporter.name.as_ref().is_some_and(|template| template.names(LABELS_AS_WRITTEN)) {
+    let keeps_label_order = exporter.name.as_ref().is_some_and(|template| template.names(LABELS_AS_WRITTEN));
+    if !keeps_label_order {
         labels.sort();
     }
+
     match &exporter.name {
         Some(template) => write_by_template(exporter, template, metric, &labels, line),
         None => write_tagged(exporter, metric, &labels, line),
@@ -36,16 +38,17 @@ fn write_by_template(
     labels: &Labels<'_>,
     line: &mut String,
 ) {
-    let has_a_place =
+    let has_own_placeholder =
         |label: &str| template.names(label) && ![METRIC, PORT, LABELS, LABELS_AS_WRITTEN].contains(&label);
-    template.write(&exporter.url.endpoint.host, line, |told, line| match told {
+
+    template.write(&exporter.url.endpoint.host, line, |placeholder, line| match placeholder {
         METRIC => write_word(metric, line),
         PORT => write_word(&exporter.url.endpoint.port.to_string(), line),
         // A scraped `instance` label takes precedence, because the exporter may report for other hosts.
         INSTANCE if labels.value(INSTANCE).is_empty() => write_word(&exporter.instance, line),
         LABELS | LABELS_AS_WRITTEN => {
-            let others = labels.0.iter().filter(|(label, _)| !has_a_place(label));
-            write_path(others.map(|(_, value)| &**value), line);
+            let other_labels = labels.0.iter().filter(|(label, _)| !has_own_placeholder(label));
+            write_path(other_labels.map(|(_, value)| &**value), line);
         }
         label => write_word(labels.value(label), line),
     });
@@ -54,26 +57,38 @@ fn write_by_template(
 /// `name;label=value`, with the address of the exporter as `instance`.
 fn write_tagged(exporter: &Exporter, metric: &str, labels: &Labels<'_>, line: &mut String) {
     let start = line.len();
-    for keep in [true, false] {
+    write_name_and_tags(exporter, metric, labels, true, line);
+
+    // If the original labels make the name too long, omit them.
+    if line.len() - start > NAME_BYTES_MAX {
         line.truncate(start);
-        line.push_str(metric);
-        write_tag(INSTANCE, (INSTANCE, &exporter.instance), keep, line);
-        if let Some(job) = &exporter.job {
-            write_tag(JOB, (JOB, job), keep, line);
-        }
-        for (label, value) in labels.0.iter().filter(|(_, value)| !value.is_empty()) {
-            match *label {
-                _ if *label == INSTANCE || *label == JOB && exporter.job.is_some() => {
-                    let exported = exported(label, labels);
-                    write_tag(&exported, (&exported, value), keep, line);
-                }
-                // Graphite reserves the `name` tag.
-                "name" => write_tag(&exported(label, labels), (label, value), keep, line),
-                label => write_tag(label, (label, value), keep, line),
-            }
-        }
-        if line.len() - start <= NAME_BYTES_MAX {
-            return;
+        write_name_and_tags(exporter, metric, labels, false, line);
+    }
+}
+
+fn write_name_and_tags(
+    exporter: &Exporter,
+    metric: &str,
+    labels: &Labels<'_>,
+    keep_originals: bool,
+    line: &mut String,
+) {
+    line.push_str(metric);
+    write_tag(INSTANCE, (INSTANCE, &exporter.instance), keep_originals, line);
+    if let Some(job) = &exporter.job {
+        write_tag(JOB, (JOB, job), keep_originals, line);
+    }
+
+    for (label, value) in labels.0.iter().filter(|(_, value)| !value.is_empty()) {
+        let is_set_by_agent = *label == INSTANCE || (*label == JOB && exporter.job.is_some());
+        if is_set_by_agent {
+            let exported_label = exported(label, labels);
+            write_tag(&exported_label, (&exported_label, value), keep_originals, line);
+        } else if *label == "name" {
+            // Graphite reserves the `name` tag.
+            write_tag(&exported(label, labels), (label, value), keep_originals, line);
+        } else {
+            write_tag(label, (label, value), keep_originals, line);
         }
     }
 }
@@ -93,7 +108,8 @@ mod tests {
     }
 
     fn name_at(address: &str, settings: &str, sample: &str) -> String {
-        let (sample, mut line) = (text::read(sample).unwrap().unwrap(), String::new());
+        let sample = text::read(sample).unwrap().unwrap();
+        let mut line = String::new();
         write(&exporter(&format!("{address}{settings}")), sample.name, sample.labels, &mut line);
         line
     }
@@ -104,6 +120,7 @@ mod tests {
         let expected = "cpu;instance=w.example.net:9100;bad=|bad=~a%20b%3Bc;bad=_a_b_c;exported_instance=x;\
                         mode=idle;exported_name=|name=n;exported_name=n";
         assert_eq!(name("", sample), expected);
+
         let long = "x".repeat(LINE_BYTES_MAX / 2);
         let expected = format!("cpu;instance=w.example.net:9100;exported_name={long}");
         assert_eq!(
@@ -111,20 +128,24 @@ mod tests {
             expected,
             "the original label does not fit"
         );
+
         assert_eq!(name("", "up 1"), "up;instance=w.example.net:9100");
     }
 
     #[test]
     fn exporters_at_one_port_have_names_of_their_own() {
-        let (one, two) = ("['w:9115/probe?a;b']", "['w:9115/probe?a;b', 'w:9115/probe?c']");
-        assert_eq!(name_at(one, "", "up 1"), "up;instance=w:9115");
+        let one_url = "['w:9115/probe?a;b']";
+        let two_urls = "['w:9115/probe?a;b', 'w:9115/probe?c']";
+
+        assert_eq!(name_at(one_url, "", "up 1"), "up;instance=w:9115");
         assert_eq!(
-            name_at(two, "", "up 1"),
+            name_at(two_urls, "", "up 1"),
             "up;instance=|instance=w:9115/probe?a%3Bb;instance=w:9115/probe?a_b"
         );
+
         let settings = ", name: '{host}.{instance}.{metric}.{labels}'";
-        assert_eq!(name_at(two, settings, "up 1"), "w.w_9115_probe_a_b.up");
-        assert_eq!(name_at(two, settings, r#"up{instance="x"} 1"#), "w.x.up");
+        assert_eq!(name_at(two_urls, settings, "up 1"), "w.w_9115_probe_a_b.up");
+        assert_eq!(name_at(two_urls, settings, r#"up{instance="x"} 1"#), "w.x.up");
     }
 
     #[test]
@@ -133,20 +154,23 @@ mod tests {
             let settings = format!(", name: '{template}'");
             assert_eq!(name(&settings, r#"cpu{mode="idle",cpu="0",dev="/dev/sda.1"} 1"#), expected);
         };
+
         check("p.{short_host}.{metric}.{labels}", "p.w.cpu.0._dev_sda_1.idle");
         check("{short_host}_{port}.{metric}.{labels}", "w_9100.cpu.0._dev_sda_1.idle");
         check("{host}.{metric}.{cpu}.{labels}.x", "w_example_net.cpu.0._dev_sda_1.idle.x");
+
         let settings = ", name: '{short_host}.{metric}.{cpu}.{labels}'";
         assert_eq!(name(settings, "up 1"), "w.up", "a missing label leaves no dot");
     }
 
     #[test]
     fn a_renamed_label_replaces_no_other() {
-        let found = name_at("w:1", "", r#"a{instance="x",exported_instance="y"} 1"#);
-        assert_eq!(found, "a;instance=w:1;exported_instance=y;exported_exported_instance=x");
-        let found = name_at("w:1", "", r#"a{name="x",exported_name="y"} 1"#);
+        let actual = name_at("w:1", "", r#"a{instance="x",exported_instance="y"} 1"#);
+        assert_eq!(actual, "a;instance=w:1;exported_instance=y;exported_exported_instance=x");
+
+        let actual = name_at("w:1", "", r#"a{name="x",exported_name="y"} 1"#);
         assert_eq!(
-            found,
+            actual,
             "a;instance=w:1;exported_name=y;exported_exported_name=|name=x;exported_exported_name=x"
         );
     }
@@ -164,7 +188,8 @@ mod tests {
         let name = |labels| {
             name_at("w:1", &format!(", name: '{{host}}.{{metric}}.{labels}'"), r#"a{src="x",dst="y"} 1"#)
         };
-        assert_eq!([name("{labels}"), name("{labels_as_written}")], ["w.a.y.x", "w.a.x.y"]);
+        assert_eq!(name("{labels}"), "w.a.y.x");
+        assert_eq!(name("{labels_as_written}"), "w.a.x.y");
     }
 
     #[test]

@@ -24,6 +24,11 @@ const LINE_BYTES_MAX: usize = 32 * 1024;
 const SHOWN_BYTES: usize = 60;
 /// The memory per tracked name, including the peak while the set is resized.
 const NAME_BYTES: usize = 32;
+/// The memory per series that is tracked for staleness, excluding its name.
+const SERIES_OVERHEAD_BYTES: usize = 2 * NAME_BYTES;
+/// Reservations grow in these steps, so that most samples do not change them.
+const RESERVATION_STEP_BYTES: usize = 16 * 1024;
+const RESERVATION_STEP_NAMES: usize = 1024;
 
 /// The bit pattern of the Prometheus staleness marker.
 const STALE: u64 = 0x7ff0_0000_0000_0002;
@@ -62,8 +67,9 @@ pub(super) struct Present {
 impl Present {
     /// Tracks a name, unless the poll memory budget is exhausted.
     fn add(&mut self, name: &str) {
-        let bytes = self.bytes + name.len() + 2 * NAME_BYTES;
-        if self.memory.resize(bytes.next_multiple_of(16 * 1024)) {
+        let bytes = self.bytes + name.len() + SERIES_OVERHEAD_BYTES;
+        let has_capacity = self.memory.resize(bytes.next_multiple_of(RESERVATION_STEP_BYTES));
+        if has_capacity {
             self.names.insert(name.into());
             self.bytes = bytes;
         }
@@ -104,10 +110,12 @@ impl<'a> Samples<'a> {
     }
 
     /// Parses the next chunk of the response.
-    pub(super) fn read(&mut self, piece: &[u8]) {
-        for part in piece.split_inclusive(|byte| *byte == b'\n') {
-            let room = (LINE_BYTES_MAX + 1).saturating_sub(self.unfinished.len());
-            self.unfinished.extend_from_slice(&part[..part.len().min(room)]);
+    pub(super) fn read(&mut self, chunk: &[u8]) {
+        for part in chunk.split_inclusive(|byte| *byte == b'\n') {
+            // One byte beyond the limit is enough to show that the line is too long.
+            let free_bytes = (LINE_BYTES_MAX + 1).saturating_sub(self.unfinished.len());
+            self.unfinished.extend_from_slice(&part[..part.len().min(free_bytes)]);
+
             if part.ends_with(b"\n") {
                 self.end();
             }
@@ -118,11 +126,16 @@ impl<'a> Samples<'a> {
     pub(super) fn end(&mut self) {
         let mut line = std::mem::take(&mut self.unfinished);
         self.number += 1;
-        if let Err(fault) = self.take(&line) {
-            self.strange += u32::from(matches!(fault, PageFault::NoSample(..) | PageFault::Utf16));
+
+        if let Err(error) = self.take(&line) {
+            if matches!(error, PageFault::NoSample(..) | PageFault::Utf16) {
+                self.strange += 1;
+            }
             self.left_out += 1;
-            self.first_fault.get_or_insert(fault);
+            self.first_fault.get_or_insert(error);
         }
+
+        // Reuse the buffer for the next line.
         line.clear();
         self.unfinished = line;
     }
@@ -137,13 +150,17 @@ impl<'a> Samples<'a> {
         self.taken.contains(&self.hasher.hash_one((name, self.due_seconds)))
     }
 
-    /// Appends a staleness marker for each series in `before` that is missing from this scrape. Returns this scrape's
+    /// Appends a staleness marker for each series in `previous` that is missing from this scrape. Returns this scrape's
     /// series.
-    pub(super) fn mark_stale(self, before: Option<Present>, lines: &mut String) -> Present {
-        let names = before.iter().flat_map(|before| &before.names);
-        for name in names.filter(|name| !self.has(name) && !self.present.names.contains(*name)) {
-            lines.push_str(name);
-            write_sample(f64::from_bits(STALE), self.due_seconds * 1000, lines);
+    pub(super) fn mark_stale(self, previous: Option<Present>, lines: &mut String) -> Present {
+        let Some(previous) = previous else { return self.present };
+
+        for name in &previous.names {
+            let is_present = self.has(name) || self.present.names.contains(name);
+            if !is_present {
+                lines.push_str(name);
+                write_sample(f64::from_bits(STALE), self.due_seconds * 1000, lines);
+            }
         }
         self.present
     }
@@ -156,45 +173,56 @@ impl<'a> Samples<'a> {
     /// Returns the finished lines. Fails if the response is in another format, such as HTML.
     pub(super) fn lines(&mut self) -> Result<&mut String, PageFault> {
         match &self.first_fault {
-            Some(fault) if self.strange > self.samples => Err(fault.clone()),
+            Some(error) if self.strange > self.samples => Err(error.clone()),
             _ => Ok(&mut self.lines),
         }
     }
 
     /// Describes the skipped lines, if any.
     pub(super) fn left_out(&self) -> Option<String> {
-        Some(format!("{}; lines skipped: {}", self.first_fault.as_ref()?, self.left_out))
+        let first_error = self.first_fault.as_ref()?;
+        Some(format!("{first_error}; lines skipped: {}", self.left_out))
     }
 
     fn take(&mut self, line: &[u8]) -> Result<(), PageFault> {
-        let (number, content) = (self.number, without_mark(line).trim_ascii());
+        let line_number = self.number;
+        let content = without_mark(line).trim_ascii();
         let text = String::from_utf8_lossy(content);
         let Sample { name, labels, value, timestamp_ms } = match text::read(&text) {
             Ok(None) => return Ok(()),
             Ok(Some(sample)) if line.len() <= LINE_BYTES_MAX && !self.has_label_twice(&sample) => sample,
             _ if is_utf16(line) => return Err(PageFault::Utf16),
-            _ => return Err(PageFault::NoSample(number, shown(content))),
+            _ => return Err(PageFault::NoSample(line_number, shown(content))),
         };
+
         self.samples += 1;
         if text.as_bytes() != content {
-            return Err(PageFault::NotUtf8(number, shown(content)));
+            return Err(PageFault::NotUtf8(line_number, shown(content)));
         }
+
+        let Ok(float) = value.parse::<f64>() else { return Ok(()) };
         // Graphite cannot store NaN and infinite values.
-        let (has_job, number_value) = (self.exporter.job.is_some(), value.parse::<f64>());
-        let Some(float) = number_value.ok().filter(|float| has_job || float.is_finite()) else {
+        let has_job = self.exporter.job.is_some();
+        if !has_job && !float.is_finite() {
             return Ok(());
-        };
-        let (start, seconds) =
-            (self.lines.len(), timestamp_ms.map_or(self.due_seconds, |ms| ms.div_euclid(1000)));
-        names::write(self.exporter, name, labels, &mut self.lines);
-        if !self.is_new(self.hasher.hash_one((&self.lines[start..], seconds))) {
-            return Err(PageFault::SameName(number, self.lines.split_off(start)));
         }
+
+        let start = self.lines.len();
+        names::write(self.exporter, name, labels, &mut self.lines);
+
+        let seconds = timestamp_ms.map_or(self.due_seconds, |ms| ms.div_euclid(1000));
+        let hash = self.hasher.hash_one((&self.lines[start..], seconds));
+        let is_new = self.is_new(hash);
+        if !is_new {
+            return Err(PageFault::SameName(line_number, self.lines.split_off(start)));
+        }
+
         if !has_job {
             // Writing into a String cannot fail.
             _ = writeln!(self.lines, " {value} {seconds}");
             return Ok(());
         }
+
         // As in Prometheus, a sample with an explicit timestamp gets no staleness marker.
         if timestamp_ms.is_none() {
             self.present.add(&self.lines[start..]);
@@ -204,15 +232,25 @@ impl<'a> Samples<'a> {
     }
 
     /// Whether `job` is set and the sample has a duplicate label, which Prometheus would reject.
-    fn has_label_twice(&self, Sample { labels, .. }: &Sample<'_>) -> bool {
-        let mut seen = HashSet::new();
-        self.exporter.job.is_some() && !labels.0.iter().all(|(label, _)| seen.insert(*label))
+    fn has_label_twice(&self, sample: &Sample<'_>) -> bool {
+        if self.exporter.job.is_none() {
+            return false;
+        }
+
+        let mut seen_labels = HashSet::new();
+        for (label, _) in &sample.labels.0 {
+            if !seen_labels.insert(*label) {
+                return true;
+            }
+        }
+        false
     }
 
-    /// Returns whether a name is new, and tracks it unless the poll memory budget is exhausted.
-    fn is_new(&mut self, name: u64) -> bool {
-        let has_room = self.memory.resize((self.taken.len() + 1).next_multiple_of(1024) * NAME_BYTES);
-        if has_room { self.taken.insert(name) } else { !self.taken.contains(&name) }
+    /// Tracks the hash of a name and timestamp, unless the poll memory budget is exhausted. Returns whether it is new.
+    fn is_new(&mut self, hash: u64) -> bool {
+        let reserved_names = (self.taken.len() + 1).next_multiple_of(RESERVATION_STEP_NAMES);
+        let has_capacity = self.memory.resize(reserved_names * NAME_BYTES);
+        if has_capacity { self.taken.insert(hash) } else { !self.taken.contains(&hash) }
     }
 }
 
@@ -243,33 +281,39 @@ pub(super) mod tests {
         exporter
     }
 
-    /// Parses a response in chunks of `bytes` bytes. Returns its lines and the error report.
-    fn read(settings: &str, page: &[u8], bytes: usize) -> (String, String) {
+    /// Parses a response in chunks of `chunk_bytes` bytes. Returns its lines and the error report.
+    fn read(settings: &str, response: &[u8], chunk_bytes: usize) -> (String, String) {
         let exporter = exporter(settings);
-        let mut samples = Samples::new(&exporter, NOW, &Budget::new(1 << 20));
-        page.chunks(bytes).for_each(|piece| samples.read(piece));
-        samples.end();
-        match samples.lines().cloned() {
-            Ok(lines) => (lines, samples.left_out().unwrap_or_default()),
-            Err(fault) => (String::new(), fault.to_string()),
+        let mut parser = Samples::new(&exporter, NOW, &Budget::new(1 << 20));
+        for chunk in response.chunks(chunk_bytes) {
+            parser.read(chunk);
+        }
+        parser.end();
+
+        match parser.lines().cloned() {
+            Ok(lines) => (lines, parser.left_out().unwrap_or_default()),
+            Err(error) => (String::new(), error.to_string()),
         }
     }
 
-    fn check_page(page: &[u8], lines: &str, told: &str) {
-        let found = read("w, name: '{host}.{metric}.{labels}'", page, 5);
-        assert_eq!((&*found.0.replace(" 1700000000\n", ","), &*found.1), (lines, told));
+    fn check_page(response: &[u8], expected_lines: &str, expected_report: &str) {
+        let (lines, report) = read("w, name: '{host}.{metric}.{labels}'", response, 5);
+        assert_eq!(lines.replace(" 1700000000\n", ","), expected_lines);
+        assert_eq!(report, expected_report);
     }
 
     #[test]
     fn an_invalid_line_is_reported_and_the_rest_is_read() {
         check_page(b"\xef\xbb\xbf# HELP a caf\xe9\r\na 1\r\n\xef\xbb\xbfb 2", "w.a 1,w.b 2,", "");
-        let told = r#"line 1 of the response is not UTF-8: "a{l="caf\xe9"} 1"; lines skipped: 1"#;
-        check_page(b"a{l=\"caf\xe9\"} 1\nb 2\n", "w.b 2,", told);
+
+        let report = r#"line 1 of the response is not UTF-8: "a{l="caf\xe9"} 1"; lines skipped: 1"#;
+        check_page(b"a{l=\"caf\xe9\"} 1\nb 2\n", "w.b 2,", report);
         check_page(
             b"a 1\nb 1,5\n",
             "w.a 1,",
             "line 2 of the response is not a metric: \"b 1,5\"; lines skipped: 1",
         );
+
         let long = format!("a 1\nb {}\nc 3\n", "1".repeat(100_000));
         assert_eq!(read("w", long.as_bytes(), 4096).0.lines().count(), 2);
     }
@@ -287,25 +331,27 @@ pub(super) mod tests {
 
     #[test]
     fn a_series_never_overwrites_another() {
-        let told = format!("{}; lines skipped: 1", PageFault::SameName(2, "w.a.x_y".to_owned()));
-        check_page(b"a{l=\"x.y\"} 1\na{l=\"x y\"} 2\nb 3\n", "w.a.x_y 1,w.b 3,", &told);
-        let (lines, told) = read("w", b"a{instance=\"x\"} 1\na{exported_instance=\"x\"} 2\n", 5);
-        assert!(lines.lines().count() == 1 && told.starts_with("line 2"), "{lines}{told}");
+        let report = format!("{}; lines skipped: 1", PageFault::SameName(2, "w.a.x_y".to_owned()));
+        check_page(b"a{l=\"x.y\"} 1\na{l=\"x y\"} 2\nb 3\n", "w.a.x_y 1,w.b 3,", &report);
+
+        let (lines, report) = read("w", b"a{instance=\"x\"} 1\na{exported_instance=\"x\"} 2\n", 5);
+        assert!(lines.lines().count() == 1 && report.starts_with("line 2"), "{lines}{report}");
     }
 
     proptest! {
         #[test]
         fn chunking_does_not_change_the_metrics_of_a_response(
             lines in vec("[ab](\\{([ab]|name|instance)=\"(\\PC{0,4}|[ ;~\u{200b}\u{a0}\\\\n]{0,3})\",?\\})? [0-9.e-]{1,3}|\\PC{0,9}", 0..9),
-            bytes in 1..40usize,
+            chunk_bytes in 1..40usize,
             settings in prop_oneof![Just("w"), Just("w, name: '{host}.{metric}.{labels}'")],
         ) {
-            let page = lines.join("\n");
-            let whole = read(settings, page.as_bytes(), usize::MAX);
-            prop_assert_eq!(&read(settings, page.as_bytes(), bytes), &whole);
-            let mut checked = Checked::default();
-            check(whole.0.as_bytes(), NOW, &mut checked);
-            prop_assert!(checked.refused.iter().all(|it| it.reason == Reason::Timestamp), "{:?}", checked.refused);
+            let response = lines.join("\n");
+            let unchunked = read(settings, response.as_bytes(), usize::MAX);
+            prop_assert_eq!(&read(settings, response.as_bytes(), chunk_bytes), &unchunked);
+
+            let mut validated_lines = Checked::default();
+            check(unchunked.0.as_bytes(), NOW, &mut validated_lines);
+            prop_assert!(validated_lines.refused.iter().all(|line| line.reason == Reason::Timestamp), "{:?}", validated_lines.refused);
         }
     }
 }

@@ -39,37 +39,55 @@ pub(super) fn read(line: &str) -> Result<Option<Sample<'_>>, NoSample> {
     if line.is_empty() || line.starts_with('#') {
         return Ok(None);
     }
+
     let (name, rest) = name(line).ok_or(NoSample)?;
     let rest = rest.trim_start();
     let (labels, rest) = match rest.strip_prefix('{') {
         Some(rest) => labels(rest).ok_or(NoSample)?,
         None => (Labels::default(), rest),
     };
+
     // OpenMetrics may add an exemplar after a `#`.
     let mut fields = rest.split('#').next().unwrap_or_default().split_whitespace();
-    let value = fields.next().filter(|value| value.parse::<f64>().is_ok()).ok_or(NoSample)?;
-    let timestamp_ms = fields.next().map(|time| milliseconds(time).ok_or(NoSample)).transpose()?;
-    if fields.next().is_some() {
-        Err(NoSample)
-    } else {
-        Ok(Some(Sample { name, labels, value, timestamp_ms }))
+    let value = fields.next().ok_or(NoSample)?;
+    if value.parse::<f64>().is_err() {
+        return Err(NoSample);
     }
+
+    let timestamp_ms = match fields.next() {
+        Some(time) => Some(milliseconds(time).ok_or(NoSample)?),
+        None => None,
+    };
+    if fields.next().is_some() {
+        return Err(NoSample);
+    }
+
+    Ok(Some(Sample { name, labels, value, timestamp_ms }))
 }
 
 /// Parses a timestamp, which is in milliseconds, or in seconds for OpenMetrics. Small numbers are treated as seconds,
 /// because as milliseconds they would mean 1973 or earlier.
-fn milliseconds(time: &str) -> Option<i64> {
-    const SECONDS_MAX: f64 = 1e11;
-    let time: f64 = time.parse().ok().filter(|time: &f64| time.is_finite())?;
+fn milliseconds(text: &str) -> Option<i64> {
+    const MAX_SECONDS: f64 = 1e11;
+
+    let time: f64 = text.parse().ok()?;
+    if !time.is_finite() {
+        return None;
+    }
+
+    let time_ms = if time.abs() < MAX_SECONDS { (time * 1000.0).round() } else { time };
     #[expect(clippy::cast_possible_truncation, reason = "line validation rejects out-of-range timestamps")]
-    Some(if time.abs() < SECONDS_MAX { (time * 1000.0).round() } else { time } as i64)
+    Some(time_ms as i64)
 }
 
 /// Splits a name from the rest of the line.
 fn name(line: &str) -> Option<(&str, &str)> {
-    let is_part = |byte: &u8| byte.is_ascii_alphanumeric() || matches!(byte, b'_' | b':');
-    let end = line.bytes().take_while(|byte| is_part(byte)).count();
-    (end > 0).then(|| line.split_at(end))
+    let is_name_byte = |byte: &u8| byte.is_ascii_alphanumeric() || matches!(byte, b'_' | b':');
+    let end = line.bytes().take_while(is_name_byte).count();
+    if end == 0 {
+        return None;
+    }
+    Some(line.split_at(end))
 }
 
 /// Reads everything between the braces. Returns the rest of the line, too.
@@ -80,22 +98,31 @@ fn labels(mut rest: &str) -> Option<(Labels<'_>, &str)> {
         if let Some(rest) = rest.strip_prefix('}') {
             return Some((Labels(labels), rest));
         }
-        let (label, behind) = name(rest)?;
-        let quoted = behind.trim_start().strip_prefix('=')?.trim_start().strip_prefix('"')?;
-        let (value, behind) = value(quoted)?;
+
+        let (label, after_label) = name(rest)?;
+        let after_equals = after_label.trim_start().strip_prefix('=')?;
+        let after_quote = after_equals.trim_start().strip_prefix('"')?;
+        let (value, after_value) = value(after_quote)?;
         labels.push((label, value));
-        let behind = behind.trim_start();
-        rest = behind.strip_prefix(',').or(behind.starts_with('}').then_some(behind))?;
+
+        // The comma is optional after the last label.
+        rest = after_value.trim_start();
+        if !rest.starts_with('}') {
+            rest = rest.strip_prefix(',')?;
+        }
     }
 }
 
 /// Reads the value of a label up to its closing quote. Returns the rest of the line, too.
-fn value(quoted: &str) -> Option<(Cow<'_, str>, &str)> {
-    let end = quoted.find(['"', '\\'])?;
-    if quoted[end..].starts_with('"') {
-        return Some((quoted[..end].into(), &quoted[end + 1..]));
+fn value(text: &str) -> Option<(Cow<'_, str>, &str)> {
+    // A value without escapes needs no copy.
+    let end = text.find(['"', '\\'])?;
+    if text[end..].starts_with('"') {
+        return Some((text[..end].into(), &text[end + 1..]));
     }
-    let (mut value, mut chars) = (quoted[..end].to_owned(), quoted[end..].chars());
+
+    let mut value = text[..end].to_owned();
+    let mut chars = text[end..].chars();
     loop {
         match chars.next()? {
             '"' => return Some((value.into(), chars.as_str())),
@@ -123,6 +150,7 @@ mod tests {
             let labels: Vec<_> = labels.0.iter().map(|(label, value)| (*label, &**value)).collect();
             assert_eq!((name, &*labels, value, timestamp_ms), expected);
         };
+
         check("up 1", ("up", &[], "1", None));
         check("a:b{} +Inf 1700000000123", ("a:b", &[], "+Inf", Some(1_700_000_000_123)));
         check("a 1 1700000000.5", ("a", &[], "1", Some(1_700_000_000_500)));
@@ -130,7 +158,9 @@ mod tests {
         check(r#"x{a="q\"\\\n}é,"} NaN"#, ("x", &[("a", "q\"\\\n}é,")], "NaN", None));
         check(r#"x{user="domain\anna"} 1"#, ("x", &[("user", r"domain\anna")], "1", None));
         check(r#"b{le="1"} 2 # {trace="x"} 0.5"#, ("b", &[("le", "1")], "2", None));
-        assert_eq!([read("# HELP x y"), read(" ")], [Ok(None), Ok(None)]);
+
+        assert_eq!(read("# HELP x y"), Ok(None));
+        assert_eq!(read(" "), Ok(None));
     }
 
     #[test]
@@ -158,9 +188,10 @@ mod tests {
 
         #[test]
         fn a_written_sample_is_read_back(values in prop::collection::vec("\\PC{0,9}|[\\\\\"\n]{0,4}", 0..4)) {
-            let escaped = |value: &String| value.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n");
-            let labels: String = values.iter().map(|value| format!("l=\"{}\",", escaped(value))).collect();
+            let escape = |value: &String| value.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n");
+            let labels: String = values.iter().map(|value| format!("l=\"{}\",", escape(value))).collect();
             let line = format!("m{{{labels}}} 1");
+
             let sample = read(&line).unwrap().unwrap();
             prop_assert_eq!(sample.labels.0.iter().map(|(_, value)| value.to_string()).collect::<Vec<_>>(), values);
         }

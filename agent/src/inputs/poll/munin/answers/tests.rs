@@ -19,38 +19,43 @@ agents: { a: { poll: { munin: w } } }";
     MuninSettings { name, rate, limit: Duration::MAX }
 }
 
-/// Converts the timestamped responses in `answers` to lines, without the `servers.h.` prefix.
-fn lines(rate: bool, answers: &[(i64, &str)]) -> Vec<String> {
-    let (settings, mut newest, mut lines) = (settings(rate), Newest::default(), Vec::new());
-    for (now_seconds, answer) in answers {
-        let mut reader = Answers::new(&settings, &mut newest, *now_seconds, &memory());
-        reader.begin("h", "load");
-        answer.lines().for_each(|line| reader.read(line).unwrap());
-        reader.end().unwrap();
-        lines.extend(reader.lines().lines().map(|line| line.strip_prefix("servers.h.").unwrap().to_owned()));
+/// Converts the timestamped responses in `responses` to lines, without the `servers.h.` prefix.
+fn lines(rate: bool, responses: &[(i64, &str)]) -> Vec<String> {
+    let settings = settings(rate);
+    let mut readings = Newest::default();
+
+    let mut lines = Vec::new();
+    for (now_seconds, response) in responses {
+        let mut parser = Answers::new(&settings, &mut readings, *now_seconds, &memory());
+        parser.begin("h", "load");
+        for line in response.lines() {
+            parser.read(line).unwrap();
+        }
+        parser.end().unwrap();
+        lines.extend(parser.lines().lines().map(|line| line.strip_prefix("servers.h.").unwrap().to_owned()));
     }
     lines
 }
 
 #[test]
 fn a_graph_has_a_category_and_values() {
-    let answer = "graph_title Load average\ngraph_category system\nload.label load\nload.value 0.04\nidle.value U\nno.value \nno.value";
-    assert_eq!(lines(false, &[(60, answer)]), ["system.load.load 0.04 60"]);
+    let response = "graph_title Load average\ngraph_category system\nload.label load\nload.value 0.04\nidle.value U\nno.value \nno.value";
+    assert_eq!(lines(false, &[(60, response)]), ["system.load.load 0.04 60"]);
     assert_eq!(lines(false, &[(60, "  load.value 1")]), ["other.load.load 1 60"]);
 }
 
 #[test]
 fn a_multigraph_response_contains_several_graphs() {
-    let answer = "multigraph diskstats_latency\ngraph_category disk\nsda.value 1\nmultigraph diskstats_latency.sda\n\
+    let response = "multigraph diskstats_latency\ngraph_category disk\nsda.value 1\nmultigraph diskstats_latency.sda\n\
                   avgwait.value 2\nmultigraph cpu\nuser.value 3";
     let expected =
         ["disk.diskstats_latency.sda 1 60", "disk.diskstats_latency.sda.avgwait 2 60", "other.cpu.user 3 60"];
-    assert_eq!(lines(false, &[(60, answer)]), expected);
+    assert_eq!(lines(false, &[(60, response)]), expected);
 }
 
 #[test]
 fn a_field_may_have_several_values_and_duplicates_are_skipped() {
-    let answers =
+    let responses =
         [(60, "a.value 40:1\na.value 50:2\nb.value N:7"), (120, "a.value 50:2\na.value 110:3\nb.value 8")];
     let expected = [
         "other.load.a 1 40",
@@ -59,14 +64,14 @@ fn a_field_may_have_several_values_and_duplicates_are_skipped() {
         "other.load.a 3 110",
         "other.load.b 8 120",
     ];
-    assert_eq!(lines(false, &answers), expected);
+    assert_eq!(lines(false, &responses), expected);
 }
 
 /// Otherwise all later values would count as duplicates.
 #[test]
 fn a_value_from_the_future_is_skipped() {
-    let answers = [(60, "a.value 99999999:1\na.value -5:1\na.value 660:2"), (720, "a.value 3")];
-    assert_eq!(lines(false, &answers), ["other.load.a 2 660", "other.load.a 3 720"]);
+    let responses = [(60, "a.value 99999999:1\na.value -5:1\na.value 660:2"), (720, "a.value 3")];
+    assert_eq!(lines(false, &responses), ["other.load.a 2 660", "other.load.a 3 720"]);
 }
 
 #[test]
@@ -75,32 +80,35 @@ fn endless_responses_cause_an_error() {
     let settings = settings(false);
     for line in ["a.value 1", "f#.type GAUGE", "multigraph g#\ngraph_category x", "multigraph g#\na.value 1"]
     {
-        let mut newest = Newest::default();
-        let mut answers = Answers::new(&settings, &mut newest, 1, &memory());
+        let mut readings = Newest::default();
+        let mut parser = Answers::new(&settings, &mut readings, 1, &memory());
         let line = |number: i32| line.replace('#', &format!("{number:0300}"));
         let lines = (0..).flat_map(|number| line(number).lines().map(str::to_owned).collect::<Vec<_>>());
-        assert!(lines.map(|line| answers.read(&line)).any(|read| read.is_err()));
+
+        assert!(lines.map(|line| parser.read(&line)).any(|result| result.is_err()));
     }
 }
 
 #[test]
 #[ignore = "slow; tests/run includes it"]
 fn nodes_with_endless_output_leave_memory_for_an_ordinary_node() {
-    let (settings, memory) = (settings(false), memory());
-    let mut newest: [Newest; 6] = Default::default();
-    let mut nodes = newest.each_mut().map(|newest| Answers::new(&settings, newest, 1, &memory));
+    let settings = settings(false);
+    let memory = memory();
+    let mut readings: [Newest; 6] = Default::default();
+    let mut nodes = readings.each_mut().map(|readings| Answers::new(&settings, readings, 1, &memory));
     let [ordinary, endless @ ..] = &mut nodes;
-    for answers in endless {
-        let failed = (0..10_000).find_map(|number| {
-            answers.lines().clear();
-            answers
-                .read(&format!("multigraph {number:010000}"))
-                .and_then(|()| answers.read("a.value 1"))
-                .err()
+
+    for parser in endless {
+        let error = (0..10_000).find_map(|number| {
+            parser.lines().clear();
+            parser.read(&format!("multigraph {number:010000}")).and_then(|()| parser.read("a.value 1")).err()
         });
-        assert!(matches!(failed, Some(TooMany::Bytes)), "{failed:?}");
+        assert!(matches!(error, Some(TooMany::Bytes)), "{error:?}");
     }
-    (0..5000).for_each(|number| ordinary.read(&format!("f{number}.value 1")).unwrap());
+
+    for number in 0..5000 {
+        ordinary.read(&format!("f{number}.value 1")).unwrap();
+    }
     ordinary.end().unwrap();
 }
 
@@ -108,14 +116,16 @@ fn nodes_with_endless_output_leave_memory_for_an_ordinary_node() {
 fn counters_become_rates_if_wanted() {
     let config = |kind, value| format!("c.value {value}\nc.type {kind}\ng.value {value}");
     let check = |kind, values: [i64; 3], expected: &[&str]| {
-        let answers = values.map(|value| config(kind, value));
-        let times = [(0, &*answers[0]), (10, &*answers[1]), (20, &*answers[2])];
-        let found = lines(true, &times);
-        let rates: Vec<_> = found.iter().filter(|line| line.starts_with("other.load.c")).collect();
+        let responses = values.map(|value| config(kind, value));
+        let polls = [(0, &*responses[0]), (10, &*responses[1]), (20, &*responses[2])];
+        let all_lines = lines(true, &polls);
+
+        let rates: Vec<_> = all_lines.iter().filter(|line| line.starts_with("other.load.c")).collect();
         assert_eq!(rates, expected, "{kind}");
-        assert_eq!(found.len() - rates.len(), 3, "a gauge stays as it is");
-        assert_eq!(lines(false, &times).len(), 6);
+        assert_eq!(all_lines.len() - rates.len(), 3, "a gauge stays as it is");
+        assert_eq!(lines(false, &polls).len(), 6);
     };
+
     check("COUNTER", [100, 150, 10], &["other.load.c 5 10"]);
     check("DERIVE", [100, 150, 10], &["other.load.c 5 10", "other.load.c -14 20"]);
     check("DERIVE\nc.min 0", [100, 150, 10], &["other.load.c 5 10"]);
@@ -125,26 +135,32 @@ fn counters_become_rates_if_wanted() {
 /// The history of `munin-async` may end at different times for each plugin.
 #[test]
 fn the_history_is_known_up_to_the_slowest_graph() {
-    let (settings, mut newest) = (settings(false), Newest::default());
-    let mut answers = Answers::new(&settings, &mut newest, 1000, &memory());
+    let settings = settings(false);
+    let mut readings = Newest::default();
+    let mut parser = Answers::new(&settings, &mut readings, 1000, &memory());
     let history = "multigraph a\nx.value 300:1\nx.value 600:1\nmultigraph b\nx.value 300:1\nmultigraph a\n";
+
     for expected in [Some((300, 600)), None] {
-        history.lines().for_each(|line| answers.read(line).unwrap());
-        answers.end().unwrap();
-        assert_eq!(answers.take_progress(), expected);
+        for line in history.lines() {
+            parser.read(line).unwrap();
+        }
+        parser.end().unwrap();
+        assert_eq!(parser.take_progress(), expected);
     }
 }
 
 proptest! {
     #[test]
     fn no_response_causes_a_panic(text in any::<Vec<String>>(), rate: bool) {
-        let (settings, mut newest) = (settings(rate), Newest::default());
-        let mut answers = Answers::new(&settings, &mut newest, 1, &memory());
-        answers.begin("h", "p");
+        let settings = settings(rate);
+        let mut readings = Newest::default();
+        let mut parser = Answers::new(&settings, &mut readings, 1, &memory());
+
+        parser.begin("h", "p");
         for line in text {
-            answers.read(&line).unwrap();
+            parser.read(&line).unwrap();
         }
-        answers.end().unwrap();
+        parser.end().unwrap();
     }
 
     #[test]
@@ -152,12 +168,15 @@ proptest! {
         lines in prop::collection::vec("(multigraph |[a.]{0,3}\\.(value|type|min) )[-0-9:.eNU]{0,9}(DERIVE)?", 0..50),
         rate: bool,
     ) {
-        let (settings, mut newest) = (settings(rate), Newest::default());
-        let mut answers = Answers::new(&settings, &mut newest, 1, &memory());
+        let settings = settings(rate);
+        let mut readings = Newest::default();
+        let mut parser = Answers::new(&settings, &mut readings, 1, &memory());
+
         for line in lines {
-            answers.read(&line).unwrap();
+            parser.read(&line).unwrap();
         }
-        answers.end().unwrap();
-        prop_assert!(answers.lines().lines().all(|line| line.starts_with("servers.")));
+        parser.end().unwrap();
+
+        prop_assert!(parser.lines().lines().all(|line| line.starts_with("servers.")));
     }
 }

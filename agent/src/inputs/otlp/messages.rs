@@ -71,12 +71,12 @@ pub(super) struct KeyValue {
 
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct AnyValue {
-    #[prost(oneof = "Any", tags = "1, 2, 3, 4, 5, 6, 7")]
-    pub(super) any: Option<Any>,
+    #[prost(oneof = "AnyValueKind", tags = "1, 2, 3, 4, 5, 6, 7")]
+    pub(super) any: Option<AnyValueKind>,
 }
 
 #[derive(Clone, PartialEq, Oneof)]
-pub(super) enum Any {
+pub(super) enum AnyValueKind {
     #[prost(string, tag = "1")]
     Text(String),
     #[prost(bool, tag = "2")]

@@ -8,7 +8,7 @@ use base64::prelude::BASE64_STANDARD;
 use forwarder::remote_write::protobuf::{put_bytes, put_fixed64, put_nested, put_number};
 
 use super::messages::{
-    Any, AnyValue, Buckets, Exemplar, ExponentialPoint, NativeHistogram, Span, prometheus_field,
+    AnyValue, AnyValueKind, Buckets, Exemplar, ExponentialPoint, NativeHistogram, Span, prometheus_field,
 };
 
 pub(super) const NS_PER_MS: u64 = 1_000_000;
@@ -32,16 +32,16 @@ const PLAIN_FLOAT_RANGE: Range<f64> = 1e-6..1e21;
 pub(super) fn text(value: AnyValue) -> String {
     match value.any {
         None => String::new(),
-        Some(Any::Text(text)) => text,
-        Some(Any::Flag(flag)) => flag.to_string(),
-        Some(Any::Int(number)) => number.to_string(),
-        Some(Any::Double(number)) => format_float(number),
-        Some(Any::Bytes(bytes)) => BASE64_STANDARD.encode(bytes),
-        Some(Any::List(list)) => {
+        Some(AnyValueKind::Text(text)) => text,
+        Some(AnyValueKind::Flag(flag)) => flag.to_string(),
+        Some(AnyValueKind::Int(number)) => number.to_string(),
+        Some(AnyValueKind::Double(number)) => format_float(number),
+        Some(AnyValueKind::Bytes(bytes)) => BASE64_STANDARD.encode(bytes),
+        Some(AnyValueKind::List(list)) => {
             let items: Vec<_> = list.values.into_iter().map(json).collect();
             format!("[{}]", items.join(","))
         }
-        Some(Any::Map(map)) => {
+        Some(AnyValueKind::Map(map)) => {
             let entries: BTreeMap<_, _> =
                 map.values.into_iter().map(|entry| (entry.key, entry.value)).collect();
             let pairs: Vec<_> =
@@ -62,7 +62,7 @@ fn format_float(number: f64) -> String {
 fn json(value: AnyValue) -> String {
     match value.any {
         None => "null".to_owned(),
-        Some(Any::Text(_) | Any::Bytes(_)) => quoted(text(value)),
+        Some(AnyValueKind::Text(_) | AnyValueKind::Bytes(_)) => quoted(text(value)),
         Some(_) => text(value),
     }
 }

@@ -23,9 +23,12 @@ impl FailedEndpoints {
 
     /// Each address with the time since its failure, sorted.
     pub(crate) fn list(&self) -> Vec<(String, Duration)> {
-        let mut all =
-            Vec::from_iter(self.0.lock().iter().map(|(endpoint, at)| (endpoint.to_string(), at.elapsed())));
-        all.sort_unstable();
-        all
+        let mut failures = Vec::new();
+        for (endpoint, failed_at) in self.0.lock().iter() {
+            failures.push((endpoint.to_string(), failed_at.elapsed()));
+        }
+
+        failures.sort_unstable();
+        failures
     }
 }

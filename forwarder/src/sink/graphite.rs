@@ -13,8 +13,8 @@
 //! With `confirm: kernel` there are only carriers, which stay open, and the TCP acknowledgement is the receipt. Neither
 //! kind of receipt proves that whisper has written the lines.
 //!
-//! `pool` is a state machine without I/O that makes all decisions, and `verdict` classifies each FIN. This file runs
-//! the pool's actions on the sockets of a [`Network`]. There is no background task, so the pump must poll `event`
+//! `pool` is a state machine without I/O that makes all decisions, and `fin` classifies each FIN. This file runs the
+//! pool's actions on the sockets of a [`Network`]. There is no background task, so the pump must poll [`Sink::event`]
 //! continuously.
 
 mod connection;
@@ -50,7 +50,10 @@ use crate::batch::Lease;
 use crate::dial::Progress;
 use crate::sink::{Event, FailedEndpoints, Sink, SinkEnd};
 
-/// The Graphite destination for one lane of a link. It tracks each receiver's throughput, so reuse it across sessions.
+/// How long the sink sleeps if the pool has no deadline.
+const IDLE_WAKEUP_INTERVAL: Duration = Duration::from_secs(3600);
+
+/// The Graphite destination for one lane of a link. It tracks each endpoint's throughput, so reuse it across sessions.
 #[derive(Clone)]
 pub struct Graphite {
     pool: Arc<Mutex<Pool>>,
@@ -61,20 +64,17 @@ pub struct Graphite {
 impl Graphite {
     /// `name` identifies the link or consumer in logs. With strict ordering, only one connection carries lines at a
     /// time. `on_long_name` is called for each line whose name is too long for whisper. Those lines are still sent,
-    /// because other receivers can store them. Pass the same `hung` to all lanes of a link.
+    /// because other receivers can store them. Pass the same `hung_endpoints` to all lanes of a link.
     pub fn new(
         name: &str,
         upstream: &GraphiteUpstream,
         pacing: Pacing,
         network: Arc<dyn Network>,
-        hung: &HungEndpoints,
+        hung_endpoints: &HungEndpoints,
         on_long_name: impl Fn(&[u8]) + Send + 'static,
     ) -> Self {
-        Self {
-            pool: Arc::new(Mutex::new(Pool::new(name, upstream, pacing, hung, Box::new(on_long_name)))),
-            network,
-            observer: None,
-        }
+        let pool = Pool::new(name, upstream, pacing, hung_endpoints, Box::new(on_long_name));
+        Self { pool: Arc::new(Mutex::new(pool)), network, observer: None }
     }
 
     /// Reports the events at each server to `observer`.
@@ -90,7 +90,8 @@ impl Graphite {
             alarm: Box::pin(sleep_until(Instant::now())),
             progress: Progress::default(),
         };
-        // Nothing is in flight, so the first event is `Event::Room` from the first connection.
+
+        // Nothing is in flight, so the first event reports the capacity of the first connection.
         sink.event().await?;
         Ok(sink)
     }
@@ -113,19 +114,23 @@ impl GraphiteSink {
     fn poll_event(&mut self, cx: &mut Context<'_>) -> Poll<Result<Event, SinkEnd>> {
         let mut pool = self.graphite.pool.lock();
         let mut deadline = self.alarm.deadline();
+
         loop {
             if let Some(event) = pool.next_event() {
                 return Poll::Ready(event);
             }
+
+            // A FIN may be due for classification before the runtime has noticed that the witness was closed.
             let now = Instant::now();
-            // A verdict may be due before the runtime has noticed that the witness was closed.
-            let is_due = now >= deadline;
-            for (&id, wire) in &mut self.wires {
-                while let Poll::Ready(input) = wire.poll(cx, is_due) {
-                    pool.handle(id, input, now);
+            let should_peek = now >= deadline;
+            for (&id, driver) in &mut self.wires {
+                while let Poll::Ready(socket_event) = driver.poll(cx, should_peek) {
+                    pool.handle(id, socket_event, now);
                 }
             }
-            deadline = pool.advance(now).unwrap_or(now + Duration::from_secs(3600));
+
+            deadline = pool.advance(now).unwrap_or(now + IDLE_WAKEUP_INTERVAL);
+
             for (server, event) in pool.take_server_events() {
                 if let Some(observer) = &self.graphite.observer {
                     observer.on_event(&server, event);
@@ -134,6 +139,7 @@ impl GraphiteSink {
             if pool.take_progress() {
                 self.progress.note();
             }
+
             let actions = pool.take_actions();
             if actions.is_empty() && !pool.has_event() {
                 if self.alarm.deadline() != deadline {
@@ -141,14 +147,21 @@ impl GraphiteSink {
                 }
                 ready!(self.alarm.as_mut().poll(cx));
             }
+
             for (id, action) in actions {
-                match (action, self.wires.get_mut(&id)) {
-                    (Action::Dial(endpoint), _) => {
-                        self.wires.insert(id, Wire::Dialling(self.graphite.network.dial(endpoint)));
+                match action {
+                    Action::Dial(endpoint) => {
+                        let connect_future = self.graphite.network.dial(endpoint);
+                        self.wires.insert(id, Wire::Dialling(connect_future));
                     }
-                    (Action::Close, _) => drop(self.wires.remove(&id)),
-                    (Action::Use(request), Some(wire)) => wire.request(request),
-                    (Action::Use(_), None) => {}
+                    Action::Use(request) => {
+                        if let Some(driver) = self.wires.get_mut(&id) {
+                            driver.request(request);
+                        }
+                    }
+                    Action::Close => {
+                        self.wires.remove(&id);
+                    }
                 }
             }
         }

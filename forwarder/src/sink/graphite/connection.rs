@@ -13,8 +13,13 @@ use super::verdict::{Fin, Loss};
 use crate::dial::TcpState;
 use crate::window::Answer;
 
-/// Identifies a connection by its receiver index and a serial number.
-pub(super) type ConnectionId = (usize, u64);
+/// Identifies a connection within its pool.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct ConnectionId {
+    pub(super) endpoint_index: usize,
+    /// Increases with every connection to that endpoint.
+    pub(super) serial: u64,
+}
 
 /// A command from the pool to a socket.
 #[derive(Debug)]
@@ -53,11 +58,20 @@ pub(super) struct Timer {
 }
 
 impl Timer {
+    pub(super) fn new(now: Instant) -> Self {
+        Self { now, next: Cell::new(None) }
+    }
+
+    /// Returns whether `deadline` has been reached. If not, the pool wakes up at that time.
     pub(super) fn reached(&self, deadline: Instant) -> bool {
-        if deadline > self.now {
-            self.next.set(Some(self.next.get().map_or(deadline, |next| next.min(deadline))));
+        if deadline <= self.now {
+            return true;
         }
-        deadline <= self.now
+
+        if self.next.get().is_none_or(|earliest| deadline < earliest) {
+            self.next.set(Some(deadline));
+        }
+        false
     }
 }
 
@@ -75,8 +89,11 @@ pub(super) enum Phase {
     Open,
     /// Half-closed at this time.
     Asked(Instant),
-    /// Awaiting the verdict. Contains the times of the half-close and the peer's FIN.
-    Answered(Instant, Instant),
+    /// The peer has sent its FIN, which is not classified yet.
+    Answered {
+        half_closed_at: Instant,
+        fin_at: Instant,
+    },
 }
 
 /// Lines that were written together.
@@ -84,7 +101,7 @@ pub(super) struct Write {
     pub(super) pieces: Vec<Piece>,
     pub(super) at: Instant,
     pub(super) bytes: usize,
-    /// The bytes in flight to the receiver, including this write.
+    /// The bytes in flight to the endpoint, including this write.
     pub(super) in_flight: usize,
 }
 
@@ -99,12 +116,16 @@ pub(super) struct Connection {
     /// The unconfirmed lines, and their size.
     pub(super) writes: VecDeque<Write>,
     pub(super) bytes: usize,
-    /// The byte limit for this connection, and the window from which it was derived.
-    pub(super) share: (usize, usize),
+    /// This connection's share of the window.
+    pub(super) max_bytes: usize,
+    /// The size of the window from which `max_bytes` was derived.
+    pub(super) window_bytes: usize,
     /// Whether a write is waiting for socket buffer space.
     pub(super) is_writing: bool,
-    /// The last TCP state reported by the kernel, and when it was read.
-    pub(super) state: (TcpState, Instant),
+    /// The last TCP state reported by the kernel.
+    tcp_state: TcpState,
+    /// When the TCP state was last read, or when sending resumed if that is later. The next poll is timed from here.
+    pub(super) polled_at: Instant,
     /// Whether the kernel may have bytes that the peer has not acknowledged.
     pub(super) is_sending: bool,
     /// When bytes were last seen in transit.
@@ -130,9 +151,11 @@ impl Connection {
             round_trip: Duration::ZERO,
             writes: VecDeque::new(),
             bytes: 0,
-            share: (usize::MAX, usize::MAX),
+            max_bytes: usize::MAX,
+            window_bytes: usize::MAX,
             is_writing: false,
-            state: (TcpState::default(), now),
+            tcp_state: TcpState::default(),
+            polled_at: now,
             is_sending: false,
             on_way_at: now,
             moved_at: now,
@@ -146,6 +169,14 @@ impl Connection {
         self.kind == kind && self.phase == phase
     }
 
+    pub(super) fn has_unconfirmed_lines(&self) -> bool {
+        !self.writes.is_empty()
+    }
+
+    pub(super) fn has_received_fin(&self) -> bool {
+        matches!(self.phase, Phase::Answered { .. })
+    }
+
     /// When the oldest unconfirmed line was written.
     pub(super) fn loaded_at(&self) -> Option<Instant> {
         self.writes.front().map(|write| write.at)
@@ -153,17 +184,41 @@ impl Connection {
 
     /// When the connection last made progress, if its lines are awaiting a response.
     pub(super) fn silent_since(&self) -> Option<Instant> {
-        let is_answered = matches!(self.phase, Phase::Answered(..));
-        self.loaded_at().filter(|_| !is_answered).map(|at| at.max(self.moved_at))
+        if self.has_received_fin() {
+            return None;
+        }
+
+        let oldest_write_at = self.loaded_at()?;
+        Some(oldest_write_at.max(self.moved_at))
+    }
+
+    /// The time of the last evidence that Graphite is reading the pending lines.
+    pub(super) fn unread_since(&self) -> Option<Instant> {
+        let silent_since = self.silent_since()?;
+        match self.probed_at {
+            Some(probed_at) => Some(silent_since.max(probed_at)),
+            None => Some(silent_since),
+        }
+    }
+
+    /// When the connection was half-closed, whether or not the peer has responded since.
+    pub(super) fn half_closed_at(&self) -> Option<Instant> {
+        match self.phase {
+            Phase::Asked(half_closed_at) | Phase::Answered { half_closed_at, .. } => Some(half_closed_at),
+            Phase::Dialling | Phase::Open => None,
+        }
     }
 
     /// When the pending half-close reached the Graphite host.
     pub(super) fn asked_since(&self) -> Option<Instant> {
-        if let Phase::Asked(at) = self.phase { Some(at.max(self.on_way_at)) } else { None }
+        match self.phase {
+            Phase::Asked(half_closed_at) => Some(half_closed_at.max(self.on_way_at)),
+            _ => None,
+        }
     }
 
     pub(super) fn is_full(&self) -> bool {
-        self.bytes >= self.share.0
+        self.bytes >= self.max_bytes
     }
 
     /// Returns the action that writes `text` to the socket.
@@ -174,61 +229,93 @@ impl Connection {
         (self.id, Action::Use(Request::Write(text)))
     }
 
+    /// Returns the action that half-closes the socket.
+    pub(super) fn start_half_close(&mut self, now: Instant) -> (ConnectionId, Action) {
+        self.phase = Phase::Asked(now);
+        self.sends(now);
+        (self.id, Action::Use(Request::HalfClose))
+    }
+
     /// Records that data or a FIN was passed to the kernel.
-    pub(super) fn sends(&mut self, now: Instant) {
-        if !std::mem::replace(&mut self.is_sending, true) {
-            self.state.1 = now;
+    fn sends(&mut self, now: Instant) {
+        if !self.is_sending {
+            self.is_sending = true;
+            self.polled_at = now;
         }
     }
 
     /// Records the kernel's TCP state. Returns whether queued bytes are being transmitted.
-    pub(super) fn note(&mut self, state: TcpState, now: Instant) -> bool {
-        let is_leaving = state.is_leaving_since(&self.state.0);
-        self.state = (state, now);
-        self.is_sending = self.is_writing || state.unacknowledged_bytes > 0;
+    pub(super) fn note(&mut self, tcp_state: TcpState, now: Instant) -> bool {
+        let is_transmitting = tcp_state.is_leaving_since(&self.tcp_state);
+        self.tcp_state = tcp_state;
+        self.polled_at = now;
+
+        self.is_sending = self.is_writing || tcp_state.unacknowledged_bytes > 0;
         if self.is_sending {
             self.on_way_at = now;
         }
-        if is_leaving {
+
+        if is_transmitting {
             self.moved_at = now;
         }
-        is_leaving
+        is_transmitting
     }
 
     /// Removes and returns the oldest write if the peer's kernel has acknowledged it.
     pub(super) fn take_acknowledged(&mut self) -> Option<Write> {
-        // The last write may be only partly in the kernel. Older writes are then confirmed slightly late.
-        let unacknowledged = usize::try_from(self.state.0.unacknowledged_bytes).unwrap_or(usize::MAX);
-        let writing = self.writes.back().filter(|_| self.is_writing).map_or(0, |write| write.bytes);
-        let acknowledged = self.bytes.saturating_sub(unacknowledged.saturating_add(writing));
-        let is_writing = self.is_writing && self.writes.len() == 1;
-        let write = self.writes.front().is_some_and(|write| write.bytes <= acknowledged && !is_writing);
-        let write = write.then(|| self.writes.pop_front())??;
+        let is_writing_oldest = self.is_writing && self.writes.len() == 1;
+        if is_writing_oldest || self.writes.front()?.bytes > self.acknowledged_bytes() {
+            return None;
+        }
+
+        let write = self.writes.pop_front()?;
         self.bytes -= write.bytes;
         Some(write)
     }
 
-    /// Describes a FIN received `at` this time, after the half-close at `asked_at`.
-    pub(super) fn fin(&self, asked_at: Instant, at: Instant) -> Fin {
-        let answered_in = at - asked_at.max(self.on_way_at);
-        let quiet_for = self.probed_at.map_or(answered_in, |probed_at| answered_in.min(at - probed_at));
+    /// A lower bound on the unconfirmed bytes that the peer's kernel has acknowledged.
+    fn acknowledged_bytes(&self) -> usize {
+        let mut pending_bytes = usize::try_from(self.tcp_state.unacknowledged_bytes).unwrap_or(usize::MAX);
+
+        // The last write may be only partly in the kernel. Older writes are then confirmed slightly late.
+        if self.is_writing
+            && let Some(last_write) = self.writes.back()
+        {
+            pending_bytes = pending_bytes.saturating_add(last_write.bytes);
+        }
+
+        self.bytes.saturating_sub(pending_bytes)
+    }
+
+    /// Describes the FIN that was received at `fin_at`.
+    pub(super) fn fin(&self, half_closed_at: Instant, fin_at: Instant) -> Fin {
+        let latency = fin_at - half_closed_at.max(self.on_way_at);
+        let silence = match self.probed_at {
+            Some(probed_at) => latency.min(fin_at - probed_at),
+            None => latency,
+        };
+
         Fin {
             bytes: self.bytes,
-            age: at - self.opened_at,
+            age: fin_at - self.opened_at,
             round_trip: self.round_trip,
-            asked_for: at - asked_at,
-            answered_in,
-            quiet_for,
+            asked_for: fin_at - half_closed_at,
+            answered_in: latency,
+            quiet_for: silence,
         }
     }
 
-    /// Measures Graphite's throughput from a FIN received `at` this time. A full connection represents the whole
-    /// window. Any other connection spent time waiting for lines, so only its last write counts.
-    pub(super) fn answer(&self, at: Instant) -> Option<Answer> {
-        let (first, last) = (self.writes.front()?, self.writes.back()?);
-        let (since, in_flight) =
-            if self.is_full() { (first.at, self.share.1) } else { (last.at, last.in_flight) };
-        Some(Answer { bytes: self.bytes, in_flight, took: at - since })
+    /// Measures Graphite's throughput from the FIN that was received at `fin_at`. `None` if no lines are unconfirmed.
+    pub(super) fn answer(&self, fin_at: Instant) -> Option<Answer> {
+        if self.is_full() {
+            // A full connection represents the whole window.
+            let first_write = self.writes.front()?;
+            Some(Answer { bytes: self.bytes, in_flight: self.window_bytes, took: fin_at - first_write.at })
+        } else {
+            // The connection spent time waiting for lines, so only its last write counts.
+            let last_write = self.writes.back()?;
+            Some(Answer { bytes: self.bytes, in_flight: last_write.in_flight, took: fin_at - last_write.at })
+        }
     }
 
     pub(super) fn pieces(&self) -> impl Iterator<Item = &Piece> {
@@ -240,7 +327,7 @@ impl Connection {
     }
 }
 
-/// Whether `at` lies less than `time` before `now`.
-pub(super) fn is_within(at: Option<Instant>, time: Duration, now: Instant) -> bool {
-    at.is_some_and(|at| now < at + time)
+/// Whether an event has happened, and less than `max_age` before `now`.
+pub(super) fn is_within(event_at: Option<Instant>, max_age: Duration, now: Instant) -> bool {
+    event_at.is_some_and(|event_at| now < event_at + max_age)
 }

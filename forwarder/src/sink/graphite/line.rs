@@ -9,58 +9,82 @@ use topology::exporter_label;
 /// Every line that needs rewriting contains one of these patterns. Few other lines do.
 const SIGNS: [&[u8]; 6] = [b" +", b" .", b" -.", b". ", b".\n", b"=|"];
 
-/// Rewrites the lines in `text[from..]` without changing their numeric values.
-pub(super) fn rewrite(text: &mut Vec<u8>, from: usize) {
-    let lines = &text[from..];
-    // A tag that starts with a symbol is rare, and may be mistaken for the series name.
-    let is_strange = |at: usize| lines.get(at + 1).is_some_and(|byte| !byte.is_ascii_alphanumeric());
-    if SIGNS.iter().all(|sign| memmem::find(lines, sign).is_none())
-        && !memchr_iter(b';', lines).any(is_strange)
-    {
+/// Rewrites the lines in `text[start..]` without changing their numeric values.
+pub(super) fn rewrite(text: &mut Vec<u8>, start: usize) {
+    if !may_need_rewriting(&text[start..]) {
         return;
     }
-    let lines = text.split_off(from);
+
+    let lines = text.split_off(start);
     for line in lines.split_inclusive(|&byte| byte == b'\n') {
         write_line(line, text);
     }
 }
 
+fn may_need_rewriting(lines: &[u8]) -> bool {
+    if SIGNS.iter().any(|pattern| memmem::find(lines, pattern).is_some()) {
+        return true;
+    }
+
+    // A tag that starts with a symbol is rare, and may be mistaken for the series name.
+    memchr_iter(b';', lines)
+        .any(|semicolon| lines.get(semicolon + 1).is_some_and(|byte| !byte.is_ascii_alphanumeric()))
+}
+
 /// The last line of `text` with the same name and timestamp as its first line.
 pub(super) fn last_of_first_point(text: &[u8]) -> Option<&[u8]> {
-    fn point(line: &[u8]) -> impl Iterator<Item = &[u8]> {
+    fn name_and_timestamp(line: &[u8]) -> impl Iterator<Item = &[u8]> {
         line.split(|&byte| byte == b' ').step_by(2)
     }
+
     let mut lines = text.split_inclusive(|&byte| byte == b'\n');
-    let first = lines.next()?;
-    Some(lines.rfind(|line| point(line).eq(point(first))).unwrap_or(first))
+    let first_line = lines.next()?;
+    let last_update = lines.rfind(|line| name_and_timestamp(line).eq(name_and_timestamp(first_line)));
+    Some(last_update.unwrap_or(first_line))
 }
 
 /// Writes `name value timestamp`, terminated by LF. Skips NaN, infinity and stale markers, which Graphite cannot
 /// represent.
-fn write_line(line: &[u8], into: &mut Vec<u8>) {
+fn write_line(line: &[u8], output: &mut Vec<u8>) {
     let mut fields = line.splitn(2, |&byte| byte == b' ');
     let name = fields.next().unwrap_or_default();
     match std::str::from_utf8(name) {
         Ok(name) if exporter_label::sample::split_value(name).is_some() => return,
-        Ok(name) => exporter_label::write_for_graphite(name, into),
-        Err(_) => into.extend_from_slice(name),
+        Ok(name) => exporter_label::write_for_graphite(name, output),
+        Err(_) => output.extend_from_slice(name),
     }
-    for number in fields.next().unwrap_or_default().split(|&byte| byte == b' ') {
-        into.push(b' ');
-        write_number(number, into);
+
+    let numbers = fields.next().unwrap_or_default();
+    for number in numbers.split(|&byte| byte == b' ') {
+        output.push(b' ');
+        write_number(number, output);
     }
 }
 
 /// Writes a decimal number with no leading `+` and with digits on both sides of any decimal point. Trailing bytes are
 /// preserved.
-fn write_number(number: &[u8], into: &mut Vec<u8>) {
-    let number = number.strip_prefix(b"+").unwrap_or(number);
-    let digits = number.strip_prefix(b"-").unwrap_or(number);
-    into.extend_from_slice(&number[..number.len() - digits.len()]);
-    let (whole, fraction) = digits.split_at(memchr(b'.', digits).unwrap_or(digits.len()));
-    into.extend_from_slice(if whole.is_empty() { b"0" } else { whole });
-    let has_digits = fraction.get(1).is_some_and(u8::is_ascii_digit);
-    into.extend_from_slice(if has_digits { fraction } else { fraction.get(1..).unwrap_or_default() });
+fn write_number(number: &[u8], output: &mut Vec<u8>) {
+    let mut digits = number.strip_prefix(b"+").unwrap_or(number);
+    if let Some(magnitude) = digits.strip_prefix(b"-") {
+        output.push(b'-');
+        digits = magnitude;
+    }
+
+    let point_index = memchr(b'.', digits).unwrap_or(digits.len());
+    let (integer, fraction) = digits.split_at(point_index);
+    if integer.is_empty() {
+        output.push(b'0');
+    } else {
+        output.extend_from_slice(integer);
+    }
+
+    // Keep the decimal point only if a digit follows it.
+    let after_point = fraction.get(1..).unwrap_or_default();
+    if after_point.first().is_some_and(u8::is_ascii_digit) {
+        output.extend_from_slice(fraction);
+    } else {
+        output.extend_from_slice(after_point);
+    }
 }
 
 #[cfg(test)]
@@ -129,20 +153,24 @@ mod tests {
         ) {
             let text: String =
                 lines.iter().map(|(name, value, time)| format!("{name} {value} {time}\n")).collect();
+
             let text = rewritten(&text);
+
             prop_assert_eq!(text.lines().count(), lines.len());
             for (line, (name, value, time)) in text.lines().zip(&lines) {
                 let fields: Vec<&str> = line.split(' ').collect();
-                let number = |text: &str| text.parse::<f64>().map(f64::to_bits).ok();
+                let float_bits = |text: &str| text.parse::<f64>().map(f64::to_bits).ok();
                 prop_assert_eq!(fields[0], name);
-                prop_assert_eq!([number(fields[1]), number(fields[2])], [number(value), number(time)]);
+                prop_assert_eq!([float_bits(fields[1]), float_bits(fields[2])], [float_bits(value), float_bits(time)]);
+
                 for number in &fields[1..] {
                     let digits = number.strip_prefix('-').unwrap_or(number);
                     prop_assert!(digits.starts_with(|char: char| char.is_ascii_digit()), "{}", line);
+
                     // Every receiver reads `5.e1`.
-                    let fits = |char: char| char.is_ascii_digit() || char == 'e';
-                    let is_cut = |(at, _)| !digits[at + 1..].starts_with(fits);
-                    prop_assert!(!digits.match_indices('.').any(is_cut), "{}", line);
+                    let may_follow_point = |char: char| char.is_ascii_digit() || char == 'e';
+                    let is_trailing_point = |(index, _)| !digits[index + 1..].starts_with(may_follow_point);
+                    prop_assert!(!digits.match_indices('.').any(is_trailing_point), "{}", line);
                 }
             }
         }

@@ -20,19 +20,30 @@ pub(super) fn find(mut text: &[u8]) -> impl Iterator<Item = &[u8]> {
         while let Some(end) = memrchr(b'\n', text.get(..FILE_NAME_BYTES_MAX)?) {
             text = &text[end + 1..];
         }
+
         let (line, rest) = text.split_at(memchr(b'\n', text)?);
         text = &rest[1..];
         Some(line)
     });
-    long_lines.filter(|line| is_too_long(&line[..memchr(b' ', line).unwrap_or(line.len())]))
+
+    long_lines.filter(|line| {
+        let name_end = memchr(b' ', line).unwrap_or(line.len());
+        is_too_long(&line[..name_end])
+    })
 }
 
 fn is_too_long(name: &[u8]) -> bool {
-    let mut parts = name.rsplit(|byte| matches!(byte, b'.' | b'/'));
-    let file_bytes = parts.next().unwrap_or_default().len() + ENDING.len();
-    let longest = parts.map(<[u8]>::len).fold(file_bytes, usize::max);
+    let is_tagged = name.contains(&b';');
+    if is_tagged {
+        return false;
+    }
+
+    let mut components = name.rsplit(|byte| matches!(byte, b'.' | b'/'));
+    let file_name_bytes = components.next().unwrap_or_default().len() + ENDING.len();
+    let has_long_directory = components.any(|directory| directory.len() > FILE_NAME_BYTES_MAX);
     let path_bytes = FOLDER.len() + name.len() + ENDING.len();
-    !name.contains(&b';') && (longest > FILE_NAME_BYTES_MAX || path_bytes > PATH_BYTES_MAX)
+
+    file_name_bytes > FILE_NAME_BYTES_MAX || has_long_directory || path_bytes > PATH_BYTES_MAX
 }
 
 #[cfg(test)]
@@ -41,22 +52,24 @@ mod tests {
 
     #[test]
     fn only_names_that_no_file_can_have_are_found() {
-        let part = |bytes| "x".repeat(bytes);
+        let component = |bytes| "x".repeat(bytes);
         for (name, is_found) in [
-            (part(251), false),
-            (part(252), true),
-            (format!("a.{}.b", part(255)), false),
-            (format!("a.{}.b", part(256)), true),
-            (format!("{0}/{0}", part(200)), false),
-            (format!("a;tag={}", part(300)), false),
+            (component(251), false),
+            (component(252), true),
+            (format!("a.{}.b", component(255)), false),
+            (format!("a.{}.b", component(256)), true),
+            (format!("{0}/{0}", component(200)), false),
+            (format!("a;tag={}", component(300)), false),
             ("abc.".repeat(1016) + "a", false),
             ("abc.".repeat(1016) + "ab", true),
         ] {
             let line = format!("{name} 1 1");
-            for before in [0, 1, 40] {
-                let text = format!("{}{line}\nb 1 1\n{line}\n", "a.b 1 1\n".repeat(before));
-                let found: Vec<&[u8]> = find(text.as_bytes()).collect();
-                assert_eq!(found, vec![line.as_bytes(); 2 * usize::from(is_found)], "{}", name.len());
+            let expected = if is_found { vec![line.as_bytes(); 2] } else { Vec::new() };
+
+            for preceding_lines in [0, 1, 40] {
+                let text = format!("{}{line}\nb 1 1\n{line}\n", "a.b 1 1\n".repeat(preceding_lines));
+                let long_lines: Vec<&[u8]> = find(text.as_bytes()).collect();
+                assert_eq!(long_lines, expected, "{}", name.len());
             }
         }
     }

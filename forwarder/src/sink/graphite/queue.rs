@@ -1,5 +1,7 @@
-//! The lease queue of a pool. It splits leases into pieces that fit a connection, and confirms a lease once all its
-//! pieces are confirmed. Does no I/O.
+//! The lease queue of a pool. It splits leases into chunks that fit a connection, and confirms a lease once all its
+//! chunks are confirmed. Does no I/O.
+//!
+//! Lines that are spread by name form one partition per endpoint. Otherwise there is a single partition.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
@@ -13,14 +15,14 @@ use crate::sink::Event;
 /// A callback that receives a line.
 pub(super) type OnLine = Box<dyn Fn(&[u8]) + Send>;
 
-/// Whole lines of one lease. Most leases are one piece.
+/// Whole lines of one lease. Most leases are one chunk.
 #[derive(Debug)]
 pub(super) struct Piece {
-    /// The number of the lease in the queue.
+    /// The key of the lease in the queue.
     lease: u64,
     /// The byte range within the lease's lines.
     bytes: Range<usize>,
-    /// The receiver for this piece, unless it has failed over to another.
+    /// The partition of these lines, which is also the index of their preferred endpoint.
     first_choice: usize,
 }
 
@@ -28,36 +30,42 @@ pub(super) struct Piece {
 struct Leased {
     lease: Lease,
     unconfirmed_bytes: usize,
-    /// The lease's lines grouped by receiver, if they are spread by name.
+    /// The lease's lines grouped by partition, if they are spread by name.
     sorted: Option<Vec<u8>>,
 }
 
 impl Leased {
-    /// Appends these `bytes` of its lines to `text`.
-    fn append(&self, bytes: Range<usize>, text: &mut Vec<u8>) -> Result<(), String> {
+    /// Appends this byte range of the lease's lines to `text`.
+    fn append(&self, range: Range<usize>, text: &mut Vec<u8>) -> Result<(), String> {
+        if let Some(lines) = &self.sorted {
+            text.extend_from_slice(&lines[range]);
+            return Ok(());
+        }
+
+        // Decode the whole batch, and then remove what lies outside the range.
         let start = text.len();
-        if let Some(sorted) = &self.sorted {
-            text.extend_from_slice(&sorted[bytes]);
-        } else if let Err(error) = self.lease.batch().append_lines(text) {
+        if let Err(error) = self.lease.batch().append_lines(text) {
             text.truncate(start);
             return Err(error.to_string());
-        } else {
-            text.truncate(start + bytes.end);
-            text.drain(start..start + bytes.start);
         }
+        text.truncate(start + range.end);
+        text.drain(start..start + range.start);
         Ok(())
+    }
+
+    fn is_partly_confirmed(&self) -> bool {
+        self.unconfirmed_bytes < self.lease.batch().raw_bytes()
     }
 }
 
 /// The pending leases.
 pub(super) struct Queue {
     leases: BTreeMap<u64, Leased>,
-    /// Maps each first choice to the receiver that currently gets its lines. Contains one entry unless lines are spread
-    /// by name.
+    /// For each partition, the index of the endpoint that currently gets its lines.
     pub(super) takers: Vec<usize>,
     next_lease: u64,
     weight: usize,
-    /// Pieces not yet assigned to a connection, oldest first.
+    /// Chunks not yet assigned to a connection, oldest first.
     waiting: VecDeque<Piece>,
     on_long_name: OnLine,
     /// Events that the pump has not read yet.
@@ -65,17 +73,16 @@ pub(super) struct Queue {
 }
 
 impl Queue {
-    /// Creates a queue that spreads lines by name across `first_choices` receivers.
-    pub(super) fn new(first_choices: usize, on_long_name: OnLine) -> Self {
-        let (leases, waiting, events) = Default::default();
+    /// Creates a queue that spreads lines by name across this many partitions.
+    pub(super) fn new(partition_count: usize, on_long_name: OnLine) -> Self {
         Self {
-            leases,
-            takers: (0..first_choices).collect(),
+            leases: BTreeMap::new(),
+            takers: (0..partition_count).collect(),
             next_lease: 0,
             weight: 0,
-            waiting,
+            waiting: VecDeque::new(),
             on_long_name,
-            events,
+            events: VecDeque::new(),
         }
     }
 
@@ -88,129 +95,167 @@ impl Queue {
         !self.waiting.is_empty()
     }
 
-    /// The index of the oldest piece queued for `receiver`.
-    pub(super) fn next_for(&self, receiver: usize) -> Option<usize> {
-        self.waiting.iter().position(|piece| self.takers[piece.first_choice] == receiver)
+    /// The index of the oldest chunk that is queued for this endpoint.
+    pub(super) fn next_for(&self, endpoint_index: usize) -> Option<usize> {
+        self.waiting.iter().position(|chunk| self.takers[chunk.first_choice] == endpoint_index)
     }
 
+    /// Queues `lease` as one chunk per partition.
     pub(super) fn push(&mut self, mut lease: Lease) {
+        let lease_id = self.next_lease;
+        self.next_lease += 1;
+
         lease.make_lines();
         self.weight += lease.batch().weight();
-        let unconfirmed_bytes = lease.batch().raw_bytes();
-        let piece = |first_choice, bytes| Piece { lease: self.next_lease, bytes, first_choice };
-        let mut sorted = None;
-        for (first_choice, share) in shares(&lease, self.takers.len()) {
-            let sorted: &mut Vec<u8> = sorted.get_or_insert_with(|| Vec::with_capacity(unconfirmed_bytes));
-            self.waiting.push_back(piece(first_choice, sorted.len()..sorted.len() + share.len()));
-            sorted.extend(share);
-        }
-        self.waiting.extend(sorted.is_none().then(|| piece(0, 0..unconfirmed_bytes)));
-        self.leases.insert(self.next_lease, Leased { lease, unconfirmed_bytes, sorted });
-        self.next_lease += 1;
+        let total_bytes = lease.batch().raw_bytes();
+
+        let partitions = shares(&lease, self.takers.len());
+        let partitioned_lines = if partitions.is_empty() {
+            self.waiting.push_back(Piece { lease: lease_id, bytes: 0..total_bytes, first_choice: 0 });
+            None
+        } else {
+            let mut text = Vec::with_capacity(total_bytes);
+            for (partition, lines) in partitions {
+                let range = text.len()..text.len() + lines.len();
+                self.waiting.push_back(Piece { lease: lease_id, bytes: range, first_choice: partition });
+                text.extend(lines);
+            }
+            Some(text)
+        };
+
+        let entry = Leased { lease, unconfirmed_bytes: total_bytes, sorted: partitioned_lines };
+        self.leases.insert(lease_id, entry);
     }
 
-    /// Appends the lines queued at index `place` to `text`, and returns their piece. The piece ends with the line that
-    /// reaches `room` bytes. A lease that cannot be decoded is rejected.
-    pub(super) fn take_piece(&mut self, place: usize, room: usize, text: &mut Vec<u8>) -> Option<Piece> {
-        let mut piece = self.waiting.remove(place)?;
-        let leased = self.leases.get_mut(&piece.lease)?;
+    /// Appends the lines queued at `index` to `text`, and returns their chunk. The chunk ends with the line that
+    /// reaches `capacity` bytes. A lease that cannot be decoded is rejected.
+    pub(super) fn take_piece(&mut self, index: usize, capacity: usize, text: &mut Vec<u8>) -> Option<Piece> {
+        let mut chunk = self.waiting.remove(index)?;
+        let entry = self.leases.get_mut(&chunk.lease)?;
+
         let start = text.len();
-        if let Err(error) = leased.append(piece.bytes.clone(), text) {
-            let refused = self.remove(piece.lease)?;
-            self.events.push_back(Event::Refused(refused, error));
+        if let Err(error) = entry.append(chunk.bytes.clone(), text) {
+            let lease = self.remove(chunk.lease)?;
+            self.events.push_back(Event::Refused(lease, error));
             return None;
         }
-        leased.lease.forget_plain();
-        let beyond = text.get(start + room..).and_then(|beyond| memchr::memchr(b'\n', beyond));
-        if let Some(fits) = beyond.map(|end| room + end + 1).filter(|&fits| fits < piece.bytes.len()) {
-            let cut = piece.bytes.start + fits;
-            self.waiting.insert(place, Piece { bytes: cut..piece.bytes.end, ..piece });
-            piece.bytes.end = cut;
-            text.truncate(start + fits);
+        entry.lease.forget_plain();
+
+        // The lines that do not fit keep their position in the queue.
+        if let Some(length) = end_of_line(&text[start..], capacity)
+            && length < chunk.bytes.len()
+        {
+            let split_offset = chunk.bytes.start + length;
+            self.waiting.insert(index, Piece { bytes: split_offset..chunk.bytes.end, ..chunk });
+            chunk.bytes.end = split_offset;
+            text.truncate(start + length);
         }
+
         line::rewrite(text, start);
-        long_names::find(&text[start..]).for_each(&self.on_long_name);
-        Some(piece)
+        for line in long_names::find(&text[start..]) {
+            (self.on_long_name)(line);
+        }
+        Some(chunk)
     }
 
-    /// Returns a line that is safe to resend alone, whether or not Graphite has read these pieces. It is the last value
+    /// Returns a line that is safe to resend alone, whether or not Graphite has read these chunks. It is the last value
     /// for the name and timestamp of their first line, so it neither overwrites a later value nor overtakes another
     /// point.
-    pub(super) fn line_to_repeat<'a>(&self, pieces: impl Iterator<Item = &'a Piece>) -> Option<Vec<u8>> {
+    pub(super) fn line_to_repeat<'a>(&self, chunks: impl Iterator<Item = &'a Piece>) -> Option<Vec<u8>> {
         let mut text = Vec::new();
-        for piece in pieces {
-            let Some(leased) = self.leases.get(&piece.lease) else { continue };
-            leased.append(piece.bytes.clone(), &mut text).ok()?;
+        for chunk in chunks {
+            let Some(entry) = self.leases.get(&chunk.lease) else { continue };
+            entry.append(chunk.bytes.clone(), &mut text).ok()?;
         }
+
         line::rewrite(&mut text, 0);
         line::last_of_first_point(&text).map(Vec::from)
     }
 
-    /// Records that Graphite has read this piece.
-    pub(super) fn confirm(&mut self, piece: &Piece) {
-        // The lease is gone if another of its pieces was lost.
-        let Some(Leased { unconfirmed_bytes, .. }) = self.leases.get_mut(&piece.lease) else { return };
-        *unconfirmed_bytes -= piece.bytes.len();
-        if *unconfirmed_bytes == 0
-            && let Some(lease) = self.remove(piece.lease)
-        {
-            let receipt = Receipt::of(&lease);
-            self.events.push_back(Event::Confirmed(lease, receipt));
-        }
-    }
+    /// Records that Graphite has read these chunks, and confirms the leases that are now complete.
+    pub(super) fn confirm(&mut self, chunks: &[Piece]) {
+        for chunk in chunks {
+            // The lease is gone if another of its chunks was lost.
+            let Some(entry) = self.leases.get_mut(&chunk.lease) else { continue };
 
-    /// Returns the leases of these pieces, and all leases queued behind them, to the pump. A partly confirmed lease is
-    /// kept unless it may have caused the loss. Otherwise it might never complete if Graphite fails intermittently.
-    pub(super) fn lose(&mut self, pieces: Vec<Piece>, may_be_at_fault: bool) {
-        if pieces.is_empty() {
-            return;
-        }
-        let waiting = std::mem::take(&mut self.waiting);
-        self.give_back(pieces, may_be_at_fault);
-        self.give_back(waiting.into(), false);
-    }
-
-    fn give_back(&mut self, pieces: Vec<Piece>, may_be_at_fault: bool) {
-        let mut leases = Vec::new();
-        for piece in pieces {
-            let Some(Leased { lease, unconfirmed_bytes, .. }) = self.leases.get(&piece.lease) else {
+            entry.unconfirmed_bytes -= chunk.bytes.len();
+            if entry.unconfirmed_bytes > 0 {
                 continue;
-            };
-            if *unconfirmed_bytes < lease.batch().raw_bytes() && !may_be_at_fault {
-                self.waiting.push_back(piece);
-            } else {
-                leases.extend(self.remove(piece.lease));
+            }
+
+            if let Some(lease) = self.remove(chunk.lease) {
+                let receipt = Receipt::of(&lease);
+                self.events.push_back(Event::Confirmed(lease, receipt));
             }
         }
+    }
+
+    /// Returns the leases of these chunks, and all leases queued behind them, to the pump. A partly confirmed lease is
+    /// kept unless it may have caused the failure. Otherwise it might never complete if Graphite fails intermittently.
+    pub(super) fn lose(&mut self, chunks: Vec<Piece>, may_be_poison: bool) {
+        if chunks.is_empty() {
+            return;
+        }
+
+        let unsent_chunks = std::mem::take(&mut self.waiting);
+        self.give_back(chunks, may_be_poison);
+        self.give_back(unsent_chunks.into(), false);
+    }
+
+    fn give_back(&mut self, chunks: Vec<Piece>, may_be_poison: bool) {
+        let mut leases = Vec::new();
+        for chunk in chunks {
+            let Some(entry) = self.leases.get(&chunk.lease) else { continue };
+
+            if entry.is_partly_confirmed() && !may_be_poison {
+                self.waiting.push_back(chunk);
+            } else if let Some(lease) = self.remove(chunk.lease) {
+                leases.push(lease);
+            }
+        }
+
         if !leases.is_empty() {
-            self.events.push_back(Event::Lost { leases, may_be_at_fault });
+            self.events.push_back(Event::Lost { leases, may_be_at_fault: may_be_poison });
         }
     }
 
     /// Drops all leases, which releases them.
     pub(super) fn clear(&mut self) {
-        (self.leases, self.waiting, self.events, self.weight) = Default::default();
+        self.leases = BTreeMap::new();
+        self.waiting = VecDeque::new();
+        self.events = VecDeque::new();
+        self.weight = 0;
     }
 
-    fn remove(&mut self, number: u64) -> Option<Lease> {
-        let Leased { lease, .. } = self.leases.remove(&number)?;
+    fn remove(&mut self, lease_id: u64) -> Option<Lease> {
+        let Leased { lease, .. } = self.leases.remove(&lease_id)?;
         self.weight -= lease.batch().weight();
         Some(lease)
     }
 }
 
-/// Groups the lines of `lease` by first-choice receiver. Empty if there is only one choice or the lease cannot be
-/// decoded.
-fn shares(lease: &Lease, first_choices: usize) -> BTreeMap<usize, Vec<u8>> {
-    let (mut shares, mut lines) = (BTreeMap::<_, Vec<u8>>::new(), Vec::new());
-    if first_choices > 1 && lease.batch().append_lines(&mut lines).is_ok() {
-        for line in lines.split_inclusive(|&byte| byte == b'\n') {
-            let name = &line[..memchr::memchr(b' ', line).unwrap_or(0)];
-            shares
-                .entry(Spread::ByName.first_choice(name, first_choices))
-                .or_default()
-                .extend_from_slice(line);
-        }
+/// The offset just after the line that contains the byte at `offset`.
+fn end_of_line(text: &[u8], offset: usize) -> Option<usize> {
+    let distance = memchr::memchr(b'\n', text.get(offset..)?)?;
+    Some(offset + distance + 1)
+}
+
+/// Groups the lines of `lease` by partition. Empty if there is only one partition or the lease cannot be decoded.
+fn shares(lease: &Lease, partition_count: usize) -> BTreeMap<usize, Vec<u8>> {
+    if partition_count <= 1 {
+        return BTreeMap::new();
     }
-    shares
+
+    let mut lines = Vec::new();
+    if lease.batch().append_lines(&mut lines).is_err() {
+        return BTreeMap::new();
+    }
+
+    let mut partitions: BTreeMap<usize, Vec<u8>> = BTreeMap::new();
+    for line in lines.split_inclusive(|&byte| byte == b'\n') {
+        let name_end = memchr::memchr(b' ', line).unwrap_or(0);
+        let partition = Spread::ByName.first_choice(&line[..name_end], partition_count);
+        partitions.entry(partition).or_default().extend_from_slice(line);
+    }
+    partitions
 }

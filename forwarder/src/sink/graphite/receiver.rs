@@ -26,45 +26,80 @@ const DOUBTED_FOR: Duration = Duration::from_secs(60);
 const SLOW_FOR: Duration = Duration::from_secs(600);
 /// Extra round trips that the window covers, to allow for connection setup and teardown.
 const ROUND_TRIPS: u32 = 10;
+/// How long Graphite should take to read a window, without the round trips.
+const TARGET_READ_TIME: Duration = SLOW;
+/// With strict ordering, Graphite is idle until each FIN is classified, so each connection carries more.
+const ORDERED_TARGET_READ_TIME: Duration = TARGET_READ_TIME.saturating_mul(3);
 
-/// The settings that all receivers of a pool share.
+/// The settings that all endpoints of a pool share.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Settings {
     pub(super) confirm: GraphiteConfirm,
-    /// Maximum number of carriers per receiver.
+    /// Maximum number of carriers per endpoint.
     pub(super) carriers_max: usize,
     pub(super) is_in_order: bool,
-    /// Whether there are other receivers that take over a receiver's lines only after it has failed.
+    /// Whether there are other endpoints that take over an endpoint's lines only after it has failed.
     pub(super) has_stand_ins: bool,
 }
 
-/// The lease queue that receivers read from, and the outputs that they produce.
+/// The lease queue that the endpoints read from, and the outputs that they produce.
 pub(super) struct Work {
     pub(super) queue: Queue,
     pub(super) actions: Vec<(ConnectionId, Action)>,
-    /// Errors, each with the number of pieces lost.
-    pub(super) errors: Vec<(String, LinkFault, usize)>,
+    pub(super) errors: Vec<FailureReport>,
     pub(super) server_events: Vec<(Endpoint, ServerEvent)>,
     /// Whether any lines have made progress, even if no lease is complete.
     pub(super) has_progress: bool,
 }
 
+impl Work {
+    pub(super) fn new(queue: Queue) -> Self {
+        Self {
+            queue,
+            actions: Vec::new(),
+            errors: Vec::new(),
+            server_events: Vec::new(),
+            has_progress: false,
+        }
+    }
+}
+
+/// A connection failure that the pool has yet to report.
+pub(super) struct FailureReport {
+    pub(super) error: String,
+    pub(super) fault: LinkFault,
+    /// How many chunks must be resent.
+    pub(super) unconfirmed_chunks: usize,
+}
+
+/// A period in which Graphite did not read, and after which it resumed.
+#[derive(Clone, Copy)]
+struct ReadPause {
+    duration: Duration,
+    ended_at: Instant,
+}
+
+/// The connections to one endpoint, and the measurements that outlive them.
 pub(super) struct Receiver {
     pub(super) endpoint: Endpoint,
     settings: Settings,
     hung: HungEndpoints,
-    last_id: ConnectionId,
+    /// The position of this endpoint in the pool.
+    index: usize,
+    /// The serial number of the newest connection.
+    last_serial: u64,
     pub(super) session: Session,
     window: Window,
     /// When the peer last closed a connection unprompted.
     ended_at: Option<Instant>,
     /// How long the previous witness stayed open.
     idle_lasted: Duration,
+    /// When a close last suggested a proxy without a backend.
     doubted_at: Option<Instant>,
     /// When Graphite last sent a slow but valid response.
     slow_at: Option<Instant>,
-    /// The length and end time of Graphite's last pause in reading.
-    pause: Option<(Duration, Instant)>,
+    /// Graphite's last pause in reading.
+    pause: Option<ReadPause>,
     /// The latency of the last valid response.
     answered_in: Option<Duration>,
     /// Whether lines timed out and none have been confirmed since. Probe responses then do not count as progress.
@@ -73,12 +108,12 @@ pub(super) struct Receiver {
     is_refusing: bool,
 }
 
-/// The per-session state of a receiver.
+/// The per-session state of an endpoint.
 #[derive(Default)]
 pub(super) struct Session {
     connections: Vec<Connection>,
     pub(super) address: Option<SocketAddr>,
-    /// When the receiver is tried again, if it has failed.
+    /// When the endpoint is tried again, if it has failed.
     pub(super) retry_at: Option<Instant>,
     /// The earliest time at which carriers may be half-closed. Carbon's pickle port closes a connection as soon as it
     /// reads a line, which would look like a receipt. The first carrier therefore stays open until a probe shows that
@@ -95,12 +130,18 @@ pub(super) struct Session {
 }
 
 impl Receiver {
-    pub(super) fn new(number: usize, endpoint: Endpoint, settings: Settings, hung: HungEndpoints) -> Self {
+    pub(super) fn new(
+        index: usize,
+        endpoint: Endpoint,
+        settings: Settings,
+        hung_endpoints: HungEndpoints,
+    ) -> Self {
         Self {
             endpoint,
             settings,
-            hung,
-            last_id: (number, 0),
+            hung: hung_endpoints,
+            index,
+            last_serial: 0,
             session: Session::default(),
             window: Window::SMALL,
             ended_at: None,
@@ -114,22 +155,31 @@ impl Receiver {
         }
     }
 
-    /// Whether the receiver has unconfirmed lines.
+    /// Whether any connection has unconfirmed lines.
     pub(super) fn is_loaded(&self) -> bool {
-        self.loaded().next().is_some()
+        self.has(Connection::has_unconfirmed_lines)
     }
 
-    /// Whether the receiver is connected and has not failed. A proxy without a backend also accepts connections, so
-    /// while one is suspected, the connection must have stayed open longer than such a proxy would allow.
+    /// Whether the endpoint is connected and has not failed.
     pub(super) fn is_up(&self, timer: &Timer) -> bool {
-        let has_lasted =
-            |first: &Connection| !self.is_doubted(timer.now) || timer.reached(first.opened_at + PROVEN_AGE);
-        self.session.retry_at.is_none() && self.standing().is_some_and(has_lasted)
+        if self.session.retry_at.is_some() {
+            return false;
+        }
+        let Some(connection) = self.standing() else { return false };
+
+        // A proxy without a backend also accepts connections, so while one is suspected, the connection must have
+        // stayed open longer than such a proxy would allow.
+        !self.is_doubted(timer.now) || timer.reached(connection.opened_at + PROVEN_AGE)
     }
 
-    /// Whether traffic should fail over to another receiver. Opening the first connection does not count as a failure.
+    /// Whether the endpoint is in retry backoff, and has no lines left that it could still confirm.
+    pub(super) fn is_down(&self) -> bool {
+        self.session.retry_at.is_some() && !self.is_loaded()
+    }
+
+    /// Whether traffic should fail over to another endpoint. Opening the first connection does not count as a failure.
     pub(super) fn has_failed(&self, timer: &Timer) -> bool {
-        self.session.retry_at.is_some() || self.is_doubted(timer.now) && !self.is_up(timer)
+        self.session.retry_at.is_some() || (self.is_doubted(timer.now) && !self.is_up(timer))
     }
 
     /// Whether Graphite is considered hung. Its kernel still accepts connections, so only a response clears this state.
@@ -141,20 +191,30 @@ impl Receiver {
         }
     }
 
-    /// Whether the receiver is up and appears to be reading all lines sent to it.
+    /// Whether the endpoint is up and appears to be reading all lines sent to it.
     pub(super) fn is_reading(&self, timer: &Timer) -> bool {
-        let is_quiet = |since: Instant| timer.reached(since + LATE);
-        self.is_up(timer) && !self.hangs(timer.now) && !self.loaded().filter_map(unread_since).any(is_quiet)
+        if !self.is_up(timer) || self.hangs(timer.now) {
+            return false;
+        }
+
+        let has_late_lines = self
+            .loaded()
+            .filter_map(Connection::unread_since)
+            .any(|unread_since| timer.reached(unread_since + LATE));
+        !has_late_lines
     }
 
     /// The length of recent pauses after which Graphite resumed reading.
     pub(super) fn usual_pause(&self, now: Instant) -> Duration {
-        self.pause.filter(|&(_, at)| now < at + SLOW_FOR).map_or(Duration::ZERO, |(pause, _)| pause)
+        match self.pause {
+            Some(pause) if now < pause.ended_at + SLOW_FOR => pause.duration,
+            _ => Duration::ZERO,
+        }
     }
 
-    /// Whether a pause has ended less than `time` before `now`.
-    fn has_paused(&self, time: Duration, now: Instant) -> bool {
-        is_within(self.pause.map(|(_, ended)| ended), time, now)
+    /// Whether a pause has ended less than `max_age` before `now`.
+    fn has_paused(&self, max_age: Duration, now: Instant) -> bool {
+        is_within(self.pause.map(|pause| pause.ended_at), max_age, now)
     }
 
     fn is_doubted(&self, now: Instant) -> bool {
@@ -164,7 +224,8 @@ impl Receiver {
     /// Whether a connection was recently closed early while the witness stayed open. This happens behind a load
     /// balancer with one dead backend.
     fn doubts_carriers(&self, now: Instant) -> bool {
-        self.is_doubted(now) && self.standing().is_some_and(|it| Some(it.opened_at) < self.doubted_at)
+        let Some(suspected_at) = self.doubted_at else { return false };
+        self.is_doubted(now) && self.standing().is_some_and(|witness| witness.opened_at < suspected_at)
     }
 
     fn probes(&self) -> impl Iterator<Item = &Connection> {
@@ -178,11 +239,15 @@ impl Receiver {
 
     /// A lower bound on how long the peer keeps a half-closed connection open.
     fn half_closed_lasts(&self, now: Instant) -> Duration {
-        self.session.probe_waited.max(now - self.probing_since().unwrap_or(now))
+        match self.probing_since() {
+            Some(probing_since) => self.session.probe_waited.max(now - probing_since),
+            None => self.session.probe_waited,
+        }
     }
 
+    /// The carriers that have unconfirmed lines.
     fn loaded(&self) -> impl Iterator<Item = &Connection> {
-        self.session.connections.iter().filter(|connection| connection.loaded_at().is_some())
+        self.session.connections.iter().filter(|connection| connection.has_unconfirmed_lines())
     }
 
     /// The kind of connection that is kept open permanently.
@@ -197,40 +262,48 @@ impl Receiver {
         self.session.connections.iter().find(|connection| connection.is(self.standing_kind(), Phase::Open))
     }
 
-    fn has(&self, is_wanted: impl Fn(&Connection) -> bool) -> bool {
-        self.session.connections.iter().any(is_wanted)
+    fn has(&self, predicate: impl Fn(&Connection) -> bool) -> bool {
+        self.session.connections.iter().any(predicate)
+    }
+
+    fn find_connection_index(&self, predicate: impl Fn(&Connection) -> bool) -> Option<usize> {
+        self.session.connections.iter().position(predicate)
     }
 
     /// The time in which Graphite should read a whole window.
     fn allowed(&self, now: Instant) -> Duration {
-        // With strict ordering, Graphite is idle while each verdict is pending, so each connection carries more.
-        let queued = if self.settings.is_in_order { SLOW * 3 } else { SLOW };
+        let read_time = if self.settings.is_in_order { ORDERED_TARGET_READ_TIME } else { TARGET_READ_TIME };
+
+        // While a dead backend is suspected, small carriers stay open for this long before their half-close.
+        if self.doubts_carriers(now) {
+            return read_time + PROVEN_AGE;
+        }
+
         let round_trips = self.session.quickest.unwrap_or_default() * ROUND_TRIPS;
-        queued + if self.doubts_carriers(now) { PROVEN_AGE } else { PROVEN_AGE.min(round_trips) }
+        read_time + round_trips.min(PROVEN_AGE)
     }
 
-    fn dial(&mut self, kind: Kind, work: &mut Work, now: Instant) {
-        self.last_id.1 += 1;
-        let endpoint = match self.session.address.filter(|_| self.standing().is_some()) {
-            Some(address) => Endpoint::from(address),
-            None => self.endpoint.clone(),
+    fn dial(&mut self, role: Kind, context: &mut Work, now: Instant) {
+        self.last_serial += 1;
+        let id = ConnectionId { endpoint_index: self.index, serial: self.last_serial };
+
+        // Reuse the address of the permanent connection, so that all connections reach the same host.
+        let endpoint = match self.session.address {
+            Some(address) if self.standing().is_some() => Endpoint::from(address),
+            _ => self.endpoint.clone(),
         };
-        self.session.connections.push(Connection::new(self.last_id, kind, now));
-        work.actions.push((self.last_id, Action::Dial(endpoint)));
+
+        self.session.connections.push(Connection::new(id, role, now));
+        context.actions.push((id, Action::Dial(endpoint)));
     }
 
-    fn report(&self, event: ServerEvent, work: &mut Work) {
-        work.server_events.push((self.endpoint.clone(), event));
+    fn report(&self, event: ServerEvent, context: &mut Work) {
+        context.server_events.push((self.endpoint.clone(), event));
     }
 
-    fn close(&mut self, index: usize, work: &mut Work) -> Connection {
+    fn close(&mut self, index: usize, context: &mut Work) -> Connection {
         let connection = self.session.connections.remove(index);
-        work.actions.push((connection.id, Action::Close));
+        context.actions.push((connection.id, Action::Close));
         connection
     }
-}
-
-/// The time of the last evidence that Graphite is reading the pending lines of `connection`.
-fn unread_since(connection: &Connection) -> Option<Instant> {
-    connection.silent_since().map(|since| since.max(connection.probed_at.unwrap_or(since)))
 }

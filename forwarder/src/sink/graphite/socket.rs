@@ -54,29 +54,34 @@ impl Socket for TcpStream {
         SockRef::from(self).peek(&mut [MaybeUninit::uninit()])
     }
 
-    /// Bypasses Tokio's `shutdown`, which treats ENOTCONN as success. Here it must count as a loss.
+    /// Bypasses Tokio's `shutdown`, which treats ENOTCONN as success. Here it must count as a failure.
     fn half_close(&mut self) -> io::Result<()> {
         SockRef::from(&*self).shutdown(Shutdown::Write)
     }
 
     fn state(&self) -> io::Result<TcpState> {
         let state = TcpState::of(self)?;
-        self.take_error()?.map_or(Ok(state), Err)
+        match self.take_error()? {
+            Some(error) => Err(error),
+            None => Ok(state),
+        }
     }
 }
 
-/// One connection of the pool.
+/// Performs the I/O for one connection of the pool.
 pub(super) enum Wire {
     Dialling(Dialling),
     Open(OpenWire),
-    /// The final input has been delivered to the pool.
+    /// The final event has been delivered to the pool.
     Ended,
 }
 
 pub(super) struct OpenWire {
     socket: Box<dyn Socket>,
-    /// The text that is being written, and how much of it is written.
-    text: (Vec<u8>, usize),
+    /// The text that is being written.
+    write_buffer: Vec<u8>,
+    /// How much of `write_buffer` the kernel has accepted.
+    written_bytes: usize,
     is_half_closed: bool,
     /// The result of the last request, until the pool reads it.
     result: Option<Input>,
@@ -84,73 +89,94 @@ pub(super) struct OpenWire {
 
 impl Wire {
     pub(super) fn request(&mut self, request: Request) {
-        let Self::Open(wire) = self else { return };
-        let result = match request {
-            Request::Write(text) => return wire.text = (text, 0),
-            Request::HalfClose => wire.half_close().err().map(Input::Lost),
-            Request::State => {
-                Some(wire.socket.state().map_or_else(|error| Input::Lost(error.into()), Input::State))
+        let Self::Open(open_socket) = self else { return };
+
+        let event = match request {
+            Request::Write(text) => {
+                open_socket.write_buffer = text;
+                open_socket.written_bytes = 0;
+                return;
             }
+            Request::HalfClose => match open_socket.half_close() {
+                Ok(()) => None,
+                Err(failure) => Some(Input::Lost(failure)),
+            },
+            Request::State => match open_socket.socket.state() {
+                Ok(tcp_state) => Some(Input::State(tcp_state)),
+                Err(error) => Some(Input::Lost(error.into())),
+            },
         };
-        if !matches!(wire.result, Some(Input::Lost(_))) {
-            wire.result = result;
+
+        let has_unreported_failure = matches!(open_socket.result, Some(Input::Lost(_)));
+        if !has_unreported_failure {
+            open_socket.result = event;
         }
     }
 
-    /// Polls the next input for the pool. With `peeks`, also queries the kernel directly for a close that the runtime
-    /// has not seen yet.
-    pub(super) fn poll(&mut self, cx: &mut Context<'_>, peeks: bool) -> Poll<Input> {
-        let input = match self {
-            Self::Dialling(dialling) => match ready!(dialling.as_mut().poll(cx)) {
+    /// Polls the next event for the pool. With `should_peek`, also queries the kernel directly for a close that the
+    /// runtime has not seen yet.
+    pub(super) fn poll(&mut self, cx: &mut Context<'_>, should_peek: bool) -> Poll<Input> {
+        let event = match self {
+            Self::Dialling(connect_future) => match ready!(connect_future.as_mut().poll(cx)) {
                 Ok((socket, address)) => {
-                    *self = Self::Open(OpenWire {
-                        socket,
-                        text: Default::default(),
-                        is_half_closed: false,
-                        result: None,
-                    });
+                    *self = Self::Open(OpenWire::new(socket));
                     Input::Opened(address)
                 }
                 Err(error) => Input::Lost(Loss::Unreachable(error)),
             },
-            Self::Open(wire) => ready!(wire.poll(cx, peeks)).unwrap_or_else(Input::Lost),
+            Self::Open(open_socket) => match ready!(open_socket.poll(cx, should_peek)) {
+                Ok(event) => event,
+                Err(failure) => Input::Lost(failure),
+            },
             Self::Ended => return Poll::Pending,
         };
-        if matches!(input, Input::Fin | Input::Lost(_)) {
+
+        if matches!(event, Input::Fin | Input::Lost(_)) {
             *self = Self::Ended;
         }
-        Poll::Ready(input)
+        Poll::Ready(event)
     }
 }
 
 impl OpenWire {
-    fn poll(&mut self, cx: &mut Context<'_>, peeks: bool) -> Poll<Result<Input, Loss>> {
-        if let Some(result) = self.result.take() {
-            return Poll::Ready(Ok(result));
+    fn new(socket: Box<dyn Socket>) -> Self {
+        Self { socket, write_buffer: Vec::new(), written_bytes: 0, is_half_closed: false, result: None }
+    }
+
+    fn poll(&mut self, cx: &mut Context<'_>, should_peek: bool) -> Poll<Result<Input, Loss>> {
+        if let Some(event) = self.result.take() {
+            return Poll::Ready(Ok(event));
         }
+
+        // Graphite never sends data, so any completed read ends the connection.
         let mut byte = [0];
-        let mut answer = ReadBuf::new(&mut byte);
-        if Pin::new(&mut self.socket).poll_read(cx, &mut answer)?.is_ready() {
-            return Poll::Ready(self.ended(answer.filled().len()));
+        let mut response = ReadBuf::new(&mut byte);
+        if Pin::new(&mut self.socket).poll_read(cx, &mut response)?.is_ready() {
+            return Poll::Ready(self.ended(response.filled().len()));
         }
-        if peeks && let Some(bytes) = self.peek()? {
+        if should_peek && let Some(bytes) = self.peek()? {
             return Poll::Ready(self.ended(bytes));
         }
+
         self.poll_write(cx)
     }
 
     fn poll_write(&mut self, cx: &mut Context<'_>) -> Poll<Result<Input, Loss>> {
-        let (text, written) = &mut self.text;
-        if text.is_empty() {
+        if self.write_buffer.is_empty() {
             return Poll::Pending;
         }
-        while *written < text.len() {
-            match ready!(Pin::new(&mut self.socket).poll_write(cx, &text[*written..]))? {
-                0 => return Poll::Ready(Err(Loss::Broken(io::ErrorKind::WriteZero.into()))),
-                bytes => *written += bytes,
+
+        while self.written_bytes < self.write_buffer.len() {
+            let remainder = &self.write_buffer[self.written_bytes..];
+            let bytes = ready!(Pin::new(&mut self.socket).poll_write(cx, remainder))?;
+            if bytes == 0 {
+                return Poll::Ready(Err(Loss::Broken(io::ErrorKind::WriteZero.into())));
             }
+            self.written_bytes += bytes;
         }
-        self.text = Default::default();
+
+        self.write_buffer = Vec::new();
+        self.written_bytes = 0;
         Poll::Ready(Ok(Input::Written))
     }
 
@@ -165,23 +191,27 @@ impl OpenWire {
         if !self.is_half_closed {
             return Err(Loss::ClosedEarly);
         }
+
         match self.socket.state()?.unacknowledged_bytes {
             0 => Ok(Input::Fin),
-            unread => Err(Loss::ClosedUnread(unread)),
+            unread_bytes => Err(Loss::ClosedUnread(unread_bytes)),
         }
     }
 
     fn peek(&self) -> io::Result<Option<usize>> {
         match self.socket.peek() {
+            Ok(bytes) => Ok(Some(bytes)),
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => Ok(None),
-            peeked => peeked.map(Some),
+            Err(error) => Err(error),
         }
     }
 
     fn half_close(&mut self) -> Result<(), Loss> {
+        // A FIN that has already arrived must not be mistaken for the response.
         if let Some(bytes) = self.peek()? {
             self.ended(bytes)?;
         }
+
         self.socket.half_close()?;
         self.is_half_closed = true;
         Ok(())
@@ -198,108 +228,120 @@ mod tests {
 
     use super::*;
 
-    /// Returns an open wire, a second handle to its socket, and the peer's socket.
+    /// Returns an open driver, a second handle to its socket, and the peer's socket.
     fn pair() -> (Wire, StdStream, StdStream) {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let near = StdStream::connect(listener.local_addr().unwrap()).unwrap();
-        near.set_nonblocking(true).unwrap();
-        let socket = Box::new(TcpStream::from_std(near.try_clone().unwrap()).unwrap());
-        let wire = OpenWire { socket, text: Default::default(), is_half_closed: false, result: None };
-        (Wire::Open(wire), near, listener.accept().unwrap().0)
+        let local = StdStream::connect(listener.local_addr().unwrap()).unwrap();
+        local.set_nonblocking(true).unwrap();
+
+        let socket = Box::new(TcpStream::from_std(local.try_clone().unwrap()).unwrap());
+        let (remote, _) = listener.accept().unwrap();
+        (Wire::Open(OpenWire::new(socket)), local, remote)
     }
 
-    async fn next(wire: &mut Wire) -> Input {
-        poll_fn(|cx| wire.poll(cx, false)).await
+    async fn next(driver: &mut Wire) -> Input {
+        poll_fn(|cx| driver.poll(cx, false)).await
     }
 
-    async fn send_and_half_close(wire: &mut Wire) {
-        wire.request(Request::Write(b"a 1 2\n".to_vec()));
-        assert!(matches!(next(wire).await, Input::Written));
-        wire.request(Request::HalfClose);
+    async fn send_and_half_close(driver: &mut Wire) {
+        driver.request(Request::Write(b"a 1 2\n".to_vec()));
+        assert!(matches!(next(driver).await, Input::Written));
+        driver.request(Request::HalfClose);
     }
 
-    fn reset(far: StdStream) {
-        SockRef::from(&far).set_linger(Some(Duration::ZERO)).unwrap();
+    fn reset(remote: StdStream) {
+        SockRef::from(&remote).set_linger(Some(Duration::ZERO)).unwrap();
     }
 
     /// Blocks until the kernel has seen the close, without letting the runtime notice it.
-    fn wait_for_end(near: &StdStream) {
-        near.set_nonblocking(false).unwrap();
-        drop(near.peek(&mut [0]));
-        near.set_nonblocking(true).unwrap();
+    fn wait_for_end(local: &StdStream) {
+        local.set_nonblocking(false).unwrap();
+        drop(local.peek(&mut [0]));
+        local.set_nonblocking(true).unwrap();
     }
 
     #[tokio::test]
     async fn a_fin_after_the_half_close_is_a_response() {
-        let (mut wire, _near, mut far) = pair();
-        send_and_half_close(&mut wire).await;
+        let (mut driver, _local, mut remote) = pair();
+        send_and_half_close(&mut driver).await;
+
         let mut text = String::new();
-        far.read_to_string(&mut text).unwrap();
-        drop(far);
-        assert!(matches!(next(&mut wire).await, Input::Fin));
+        remote.read_to_string(&mut text).unwrap();
+        drop(remote);
+
+        assert!(matches!(next(&mut driver).await, Input::Fin));
         assert_eq!(text, "a 1 2\n");
     }
 
     #[tokio::test]
     async fn a_failed_half_close_is_a_loss() {
-        let (mut wire, near, far) = pair();
-        reset(far);
+        let (mut driver, local, remote) = pair();
+        reset(remote);
         // This clears the socket's error.
-        wait_for_end(&near);
-        assert_eq!(near.shutdown(Shutdown::Write).unwrap_err().kind(), io::ErrorKind::NotConnected);
-        wire.request(Request::HalfClose);
-        assert!(matches!(next(&mut wire).await, Input::Lost(_)));
+        wait_for_end(&local);
+        assert_eq!(local.shutdown(Shutdown::Write).unwrap_err().kind(), io::ErrorKind::NotConnected);
+
+        driver.request(Request::HalfClose);
+        assert!(matches!(next(&mut driver).await, Input::Lost(_)));
     }
 
     #[tokio::test]
     async fn a_fin_that_the_runtime_has_not_seen_is_found() {
         for half_closes in [true, false] {
-            let (mut wire, near, far) = pair();
-            drop(far);
-            wait_for_end(&near);
+            let (mut driver, local, remote) = pair();
+            drop(remote);
+            wait_for_end(&local);
+
             if half_closes {
-                wire.request(Request::HalfClose);
+                driver.request(Request::HalfClose);
             }
-            let input = poll_fn(|cx| Poll::Ready(wire.poll(cx, !half_closes))).await;
-            assert!(matches!(input, Poll::Ready(Input::Lost(Loss::ClosedEarly))), "{input:?}");
+            let event = poll_fn(|cx| Poll::Ready(driver.poll(cx, !half_closes))).await;
+
+            assert!(matches!(event, Poll::Ready(Input::Lost(Loss::ClosedEarly))), "{event:?}");
         }
     }
 
     #[tokio::test]
     async fn a_fin_before_all_our_bytes_are_acknowledged_is_a_loss() {
-        let (mut wire, mut near, far) = pair();
-        while near.write(&[b'x'; 65536]).is_ok() {}
-        wire.request(Request::HalfClose);
-        far.shutdown(Shutdown::Write).unwrap();
-        assert!(matches!(next(&mut wire).await, Input::Lost(Loss::ClosedUnread(1..))));
+        let (mut driver, mut local, remote) = pair();
+        while local.write(&[b'x'; 65536]).is_ok() {}
+
+        driver.request(Request::HalfClose);
+        remote.shutdown(Shutdown::Write).unwrap();
+
+        assert!(matches!(next(&mut driver).await, Input::Lost(Loss::ClosedUnread(1..))));
     }
 
     #[tokio::test]
     async fn a_close_with_unread_bytes_is_a_loss() {
-        let (mut wire, _near, far) = pair();
-        send_and_half_close(&mut wire).await;
-        far.peek(&mut [0]).unwrap();
-        drop(far);
-        assert!(matches!(next(&mut wire).await, Input::Lost(Loss::Broken(_))));
+        let (mut driver, _local, remote) = pair();
+        send_and_half_close(&mut driver).await;
+
+        remote.peek(&mut [0]).unwrap();
+        drop(remote);
+
+        assert!(matches!(next(&mut driver).await, Input::Lost(Loss::Broken(_))));
     }
 
-    /// Carbon closes its connections this way, which is why a FIN needs a verdict.
+    /// Carbon closes its connections this way, which is why a FIN alone is not a receipt.
     #[tokio::test]
     async fn a_shutdown_with_unread_bytes_looks_like_a_response() {
-        let (mut wire, _near, far) = pair();
-        send_and_half_close(&mut wire).await;
-        while TcpState::of(&far).unwrap().received_bytes < 7 {
+        let (mut driver, _local, remote) = pair();
+        send_and_half_close(&mut driver).await;
+        while TcpState::of(&remote).unwrap().received_bytes < 7 {
             tokio::task::yield_now().await;
         }
-        far.shutdown(Shutdown::Both).unwrap();
-        assert!(matches!(next(&mut wire).await, Input::Fin));
+
+        remote.shutdown(Shutdown::Both).unwrap();
+        assert!(matches!(next(&mut driver).await, Input::Fin));
     }
 
     #[tokio::test]
     async fn data_after_the_half_close_is_a_loss() {
-        let (mut wire, _near, mut far) = pair();
-        send_and_half_close(&mut wire).await;
-        far.write_all(b"HTTP/1.1 400 Bad Request\r\n\r\n").unwrap();
-        assert!(matches!(next(&mut wire).await, Input::Lost(Loss::TalksBack)));
+        let (mut driver, _local, mut remote) = pair();
+        send_and_half_close(&mut driver).await;
+
+        remote.write_all(b"HTTP/1.1 400 Bad Request\r\n\r\n").unwrap();
+        assert!(matches!(next(&mut driver).await, Input::Lost(Loss::TalksBack)));
     }
 }

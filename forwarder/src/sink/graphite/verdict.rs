@@ -9,7 +9,7 @@ use crate::dial::{Unreachable, is_unanswered};
 use crate::duration::Rounded;
 use crate::fault::{Fault as _, FaultKind};
 
-/// An exiting process closes all its connections within this time, so the verdict on a FIN is delayed by this long.
+/// An exiting process closes all its connections within this time, so a FIN is classified only after this delay.
 pub(super) const SETTLES: Duration = Duration::from_millis(250);
 /// A proxy that cannot reach Graphite buffers fewer bytes than this. HAProxy buffers about 100 KiB.
 pub(super) const READ_AHEAD_BYTES: usize = 256 * 1024;
@@ -19,6 +19,10 @@ pub(super) const PROVEN_AGE: Duration = Duration::from_secs(5);
 pub(super) const GIVES_UP: Duration = Duration::from_secs(3);
 /// A proxy's timer fires at most this late.
 pub(super) const PUNCTUAL: Duration = Duration::from_millis(100);
+/// A proxy's timer appears to fire at most this early.
+const MAX_TIMER_LEAD: Duration = Duration::from_millis(25);
+/// Configured timeouts are typically a multiple of this many seconds.
+const TIMEOUT_STEP_SECONDS: u64 = 5;
 /// A response that takes this long is slow.
 pub(super) const SLOW: Duration = Duration::from_secs(1);
 /// A response that takes this long is late, and may have been caused by a timeout.
@@ -75,7 +79,7 @@ impl Loss {
         }
     }
 
-    /// Whether the receiver has failed. Otherwise it is responding, and only proof of delivery is missing.
+    /// Whether the endpoint has failed. Otherwise it is responding, and only proof of delivery is missing.
     pub(super) fn is_failure(&self) -> bool {
         !matches!(self, Self::Unwitnessed | Self::Proxy | Self::Late | Self::Unvouched | Self::Forgotten(_))
     }
@@ -101,7 +105,8 @@ pub(super) struct Fin {
 impl Fin {
     /// How long a probe must stay open to prove that this FIN was not a timeout.
     pub(super) fn outlasted_after(self) -> Duration {
-        SLOW + if self.quiet_for < LATE { self.answered_in } else { self.quiet_for }
+        let possible_timeout = if self.quiet_for < LATE { self.answered_in } else { self.quiet_for };
+        possible_timeout + SLOW
     }
 
     /// Whether the FIN arrived at exactly the age at which HAProxy gives up.
@@ -112,13 +117,16 @@ impl Fin {
     /// Whether the FIN arrived a multiple of 5 s after the half-close, which is typical of configured timeouts.
     fn is_round(self) -> bool {
         let seconds = (self.asked_for + PUNCTUAL).saturating_sub(self.round_trip).as_secs();
-        self.is_timed(self.asked_for, Duration::from_secs(seconds - seconds % 5))
+        let round_timeout = Duration::from_secs(seconds - seconds % TIMEOUT_STEP_SECONDS);
+        self.is_timed(self.asked_for, round_timeout)
     }
 
-    /// Whether a FIN after this `time` may come from a `timer` at the peer.
-    fn is_timed(self, time: Duration, timer: Duration) -> bool {
-        let due = timer + self.round_trip;
-        (due.saturating_sub(PUNCTUAL / 4)..due + PUNCTUAL).contains(&time)
+    /// Whether a FIN after this `delay` may come from a `timeout` at the peer.
+    fn is_timed(self, delay: Duration, timeout: Duration) -> bool {
+        let expected_delay = timeout + self.round_trip;
+        let min_delay = expected_delay.saturating_sub(MAX_TIMER_LEAD);
+        let max_delay = expected_delay + PUNCTUAL;
+        (min_delay..max_delay).contains(&delay)
     }
 }
 
@@ -148,30 +156,46 @@ pub(super) fn judge(fin: Fin, evidence: Evidence) -> Result<(), Loss> {
     if !evidence.runs {
         return Err(Loss::Unwitnessed);
     }
+
     // A proxy may have failed to reach Graphite. A load balancer may have routed the witness to another backend.
-    let has_reached = fin.bytes >= READ_AHEAD_BYTES || fin.age - fin.answered_in >= PROVEN_AGE;
-    if !has_reached && (evidence.is_doubted || fin.may_have_given_up() && !evidence.is_slow) {
+    let has_reached_graphite = fin.bytes >= READ_AHEAD_BYTES || fin.age - fin.answered_in >= PROVEN_AGE;
+    let looks_like_proxy_timeout = fin.may_have_given_up() && !evidence.is_slow;
+    if !has_reached_graphite && (evidence.is_doubted || looks_like_proxy_timeout) {
         return Err(Loss::Proxy);
     }
+
     // An idle timeout also closes the witness.
     let is_late = fin.answered_in >= LATE;
-    if (is_late || fin.age >= TIMEOUT_MIN) && evidence.idle_lasts < fin.age {
+    let is_old_enough_to_time_out = is_late || fin.age >= TIMEOUT_MIN;
+    if is_old_enough_to_time_out && evidence.idle_lasts < fin.age {
         return Err(Loss::Late);
     }
+
     // A half-close timeout also closes probes.
     if !is_late || evidence.half_closed_lasts >= fin.answered_in + SLOW {
         return Ok(());
     }
+
     // That timeout does not fire while Graphite is reading, but a load balancer may have routed the probes to another
     // backend.
     if fin.is_round() && !evidence.has_paused {
         return Err(Loss::Late);
     }
+
+    // After a long silence, only a probe that has stayed open even longer rules out a timeout.
     if fin.quiet_for >= LATE {
-        return if evidence.half_closed_lasts >= fin.outlasted_after() { Ok(()) } else { Err(Loss::Late) };
+        if evidence.half_closed_lasts < fin.outlasted_after() {
+            return Err(Loss::Late);
+        }
+        return Ok(());
     }
+
     // A thread-per-connection server completes empty probes immediately even if it is stuck.
-    if evidence.has_paused || evidence.is_vouched_for { Ok(()) } else { Err(Loss::Unvouched) }
+    if !evidence.has_paused && !evidence.is_vouched_for {
+        return Err(Loss::Unvouched);
+    }
+
+    Ok(())
 }
 
 #[cfg(test)]
@@ -194,67 +218,62 @@ mod tests {
     fn each_fin_gets_its_verdict() {
         let seconds = Duration::from_secs;
         let slow = Evidence { is_slow: true, has_paused: true, ..USUAL };
-        let doubted = Evidence { is_doubted: true, ..USUAL };
+        let suspected_proxy = Evidence { is_doubted: true, ..USUAL };
         let idle_lasts = |time| Evidence { idle_lasts: seconds(time), ..USUAL };
         let probe_waits = |time| Evidence { half_closed_lasts: seconds(time), ..USUAL };
+
         // The times are `age`, `answered_in` and `quiet_for`.
         for (case, bytes, times, evidence, expected) in [
-            ("a quick response", SMALL, [0.0, 0.0, 0.0], USUAL, "Ok(())"),
-            ("SIGTERM", LARGE, [5.0, 0.0, 0.0], Evidence { runs: false, ..USUAL }, "Err(Unwitnessed)"),
-            ("a proxy gives up", SMALL, [3.0, 3.0, 3.0], USUAL, "Err(Proxy)"),
-            ("a slow Graphite", SMALL, [3.0, 3.0, 3.0], slow, "Ok(())"),
-            ("a proxy has given up before", SMALL, [0.0, 0.0, 0.0], doubted, "Err(Proxy)"),
-            ("too old for a proxy", SMALL, [8.0, 3.0, 3.0], doubted, "Ok(())"),
-            ("too large for a proxy", LARGE, [3.0, 3.0, 3.0], doubted, "Ok(())"),
-            ("a first slow response", SMALL, [4.0, 4.0, 4.0], USUAL, "Ok(())"),
-            ("an idle timeout", LARGE, [30.0, 30.0, 0.0], idle_lasts(29), "Err(Late)"),
-            ("a slow path", LARGE, [60.0, 1.0, 1.0], USUAL, "Ok(())"),
-            ("an idle timeout behind a slow path", LARGE, [30.0, 1.0, 1.0], idle_lasts(29), "Err(Late)"),
+            ("a quick response", SMALL, [0.0, 0.0, 0.0], USUAL, Ok(())),
+            ("SIGTERM", LARGE, [5.0, 0.0, 0.0], Evidence { runs: false, ..USUAL }, Err(Loss::Unwitnessed)),
+            ("a proxy gives up", SMALL, [3.0, 3.0, 3.0], USUAL, Err(Loss::Proxy)),
+            ("a slow Graphite", SMALL, [3.0, 3.0, 3.0], slow, Ok(())),
+            ("a proxy has given up before", SMALL, [0.0, 0.0, 0.0], suspected_proxy, Err(Loss::Proxy)),
+            ("too old for a proxy", SMALL, [8.0, 3.0, 3.0], suspected_proxy, Ok(())),
+            ("too large for a proxy", LARGE, [3.0, 3.0, 3.0], suspected_proxy, Ok(())),
+            ("a first slow response", SMALL, [4.0, 4.0, 4.0], USUAL, Ok(())),
+            ("an idle timeout", LARGE, [30.0, 30.0, 0.0], idle_lasts(29), Err(Loss::Late)),
+            ("a slow path", LARGE, [60.0, 1.0, 1.0], USUAL, Ok(())),
+            ("an idle timeout behind a slow path", LARGE, [30.0, 1.0, 1.0], idle_lasts(29), Err(Loss::Late)),
             (
                 "a timeout for half-closed connections",
                 LARGE,
                 [30.0, 30.0, 30.0],
                 probe_waits(30),
-                "Err(Late)",
+                Err(Loss::Late),
             ),
             (
                 "a carbon that reads older connections first",
                 SMALL,
                 [35.0, 30.0, 30.0],
                 probe_waits(31),
-                "Ok(())",
+                Ok(()),
             ),
-            ("a balancer with a Graphite that hangs", SMALL, [35.0, 30.0, 1.0], USUAL, "Err(Late)"),
-            ("a large window for a slow Graphite", LARGE, [302.5, 302.5, 1.0], USUAL, "Ok(())"),
+            ("a balancer with a Graphite that hangs", SMALL, [35.0, 30.0, 1.0], USUAL, Err(Loss::Late)),
+            ("a large window for a slow Graphite", LARGE, [302.5, 302.5, 1.0], USUAL, Ok(())),
             (
                 "threads that are stuck",
                 LARGE,
                 [32.5, 32.5, 1.0],
                 Evidence { is_vouched_for: false, ..USUAL },
-                "Err(Unvouched)",
+                Err(Loss::Unvouched),
             ),
-            ("a pause after some reading", LARGE, [62.5, 62.5, 20.0], probe_waits(21), "Ok(())"),
-            ("a carbon that resumes after a pause", SMALL, [35.0, 30.0, 0.0], slow, "Ok(())"),
+            ("a pause after some reading", LARGE, [62.5, 62.5, 20.0], probe_waits(21), Ok(())),
+            ("a carbon that resumes after a pause", SMALL, [35.0, 30.0, 0.0], slow, Ok(())),
         ] {
-            let [age, answered_in, quiet_for] = times.map(Duration::from_secs_f64);
-            assert_eq!(
-                format!(
-                    "{:?}",
-                    judge(
-                        Fin {
-                            bytes,
-                            age,
-                            round_trip: Duration::ZERO,
-                            asked_for: answered_in,
-                            answered_in,
-                            quiet_for
-                        },
-                        evidence
-                    )
-                ),
-                expected,
-                "{case}"
-            );
+            let [age, latency, silence] = times.map(Duration::from_secs_f64);
+            let fin = Fin {
+                bytes,
+                age,
+                round_trip: Duration::ZERO,
+                asked_for: latency,
+                answered_in: latency,
+                quiet_for: silence,
+            };
+
+            let outcome = judge(fin, evidence);
+
+            assert_eq!(format!("{outcome:?}"), format!("{expected:?}"), "{case}");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Converts Graphite's responses into receipts, losses, and evidence for verdicts.
+//! Converts Graphite's responses into receipts, failures, and the evidence that classifies a FIN.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -6,10 +6,11 @@ use std::time::Duration;
 use tokio::time::Instant;
 use topology::model::GraphiteConfirm;
 
-use super::{Receiver, SLOW_FOR, Work, unread_since};
+use super::{FailureReport, ReadPause, Receiver, SLOW_FOR, Work};
+use crate::dial::TcpState;
 use crate::duration::Rounded;
 use crate::sink::graphite::connection::{
-    Action, Connection, ConnectionId, Input, Kind, Phase, Request, Timer, Write, is_within,
+    Action, Connection, ConnectionId, Input, Kind, Phase, Request, Timer, is_within,
 };
 use crate::sink::graphite::server_event::ServerEvent;
 use crate::sink::graphite::verdict::{Evidence, Fin, LATE, Loss, PROVEN_AGE, SETTLES, SLOW, judge};
@@ -19,7 +20,9 @@ use crate::window::Answer;
 const PATIENCE: Duration = Duration::from_secs(15 * 60);
 /// The response timeout if Graphite is reading other connections but not this one.
 const PATIENCE_BESIDE_OTHERS: Duration = Duration::from_secs(30);
-/// How long a failed receiver is avoided. If all receivers have failed, the session closes immediately.
+/// The response timeout for a probe.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(PATIENCE.as_secs() / 3);
+/// How long a failed endpoint is avoided. If all endpoints have failed, the session closes immediately.
 const AVOIDED_FOR: Duration = Duration::from_secs(30);
 /// A peer that closes a connection before this age may be a proxy without a backend. A later close is an idle timeout.
 const YOUNG: Duration = Duration::from_secs(30);
@@ -31,300 +34,481 @@ const VOUCHED_WITHIN: Duration = Duration::from_secs(2);
 const EMPTY_LINES: &[u8] = b"\n\n\n\n";
 
 impl Receiver {
-    pub(crate) fn handle(&mut self, id: ConnectionId, input: Input, work: &mut Work, now: Instant) {
-        let Some(index) = self.session.connections.iter().position(|it| it.id == id) else { return };
-        let is_first =
-            self.standing().is_none() && self.session.connections[index].kind == self.standing_kind();
+    pub(crate) fn handle(&mut self, id: ConnectionId, event: Input, context: &mut Work, now: Instant) {
+        let Some(index) = self.find_connection_index(|connection| connection.id == id) else { return };
+
+        match event {
+            Input::Opened(address) => self.on_opened(index, address, context, now),
+            Input::Written => self.session.connections[index].is_writing = false,
+            Input::State(tcp_state) => self.on_tcp_state(index, tcp_state, context, now),
+            Input::Fin => self.on_fin(index, context, now),
+            Input::Lost(failure) => self.lose(index, failure, context, now),
+        }
+    }
+
+    fn on_opened(&mut self, index: usize, address: SocketAddr, context: &mut Work, now: Instant) {
+        let role = self.session.connections[index].kind;
+        let is_permanent = role == self.standing_kind() && self.standing().is_none();
+
         let connection = &mut self.session.connections[index];
-        match (input, connection.phase) {
-            (Input::Opened(address), _) => {
-                connection.round_trip = now - connection.opened_at;
-                (connection.phase, connection.opened_at) = (Phase::Open, now);
-                if is_first {
-                    if self.is_refusing && self.settings.is_in_order && connection.kind == Kind::Witness {
-                        work.actions.push(connection.write(EMPTY_LINES.to_vec(), now));
-                    }
-                    self.connected(address, work, now);
-                } else if connection.kind == Kind::Probe {
-                    self.load_probe(index, work, now);
-                }
+        connection.round_trip = now - connection.opened_at;
+        connection.phase = Phase::Open;
+        connection.opened_at = now;
+
+        if is_permanent {
+            let should_test_port = self.is_refusing && self.settings.is_in_order && role == Kind::Witness;
+            if should_test_port {
+                context.actions.push(connection.write(EMPTY_LINES.to_vec(), now));
             }
-            (Input::Written, _) => connection.is_writing = false,
-            (Input::State(state), _) if state.has_vanished() => self.lose(index, Loss::Vanished, work, now),
-            (Input::State(state), _) => {
-                work.has_progress |= connection.note(state, now);
-                // On a slow path, a probe can overtake the first lines, and then proves nothing about them. An empty
-                // send queue also shows delivery, where an emulator such as qemu-user provides no TCP statistics.
-                if connection.loaded_at().is_some() && connection.is_sending && !state.has_delivered() {
-                    self.session.takes_lines_at.take_if(|at| now < *at);
-                }
-                if self.settings.confirm == GraphiteConfirm::Kernel {
-                    self.confirm_acknowledged(index, work, now);
-                }
-            }
-            (Input::Fin, Phase::Asked(at)) => {
-                connection.phase = Phase::Answered(at, now);
-                let is_prompt = now < at + connection.round_trip + SETTLES;
-                self.session.quickest = self.session.quickest.into_iter().chain([now - at]).min();
-                if let Some(answer) = connection.answer(now) {
-                    work.actions.push((id, Action::Close));
-                    self.window.answered(answer, self.allowed(now));
-                } else {
-                    let probe = self.close(index, work);
-                    self.probed(&probe, at, work, now);
-                }
-                if is_prompt {
-                    self.note_passed(at, now);
-                }
-            }
-            (Input::Fin, _) => self.lose(index, Loss::ClosedEarly, work, now),
-            (Input::Lost(loss), _) => self.lose(index, loss, work, now),
+            self.connected(address, context, now);
+        } else if role == Kind::Probe {
+            self.load_probe(index, context, now);
         }
     }
 
     /// Handles a newly opened permanent connection. If the hostname resolved to a new address, it cannot be a witness
     /// for the existing connections.
-    fn connected(&mut self, address: SocketAddr, work: &mut Work, now: Instant) {
-        if self.session.address.replace(address).is_some_and(|before| before != address) {
-            let kind = self.standing_kind();
-            while let Some(index) = self.session.connections.iter().position(|it| it.kind != kind) {
-                self.lose(index, Loss::Unwitnessed, work, now);
+    fn connected(&mut self, address: SocketAddr, context: &mut Work, now: Instant) {
+        let has_address_changed = self.session.address.is_some_and(|old_address| old_address != address);
+        self.session.address = Some(address);
+
+        if has_address_changed {
+            let permanent_role = self.standing_kind();
+            while let Some(index) = self.find_connection_index(|connection| connection.kind != permanent_role)
+            {
+                self.lose(index, Loss::Unwitnessed, context, now);
             }
         }
+
         self.session.retry_at = None;
         self.session.takes_lines_at = None;
         self.session.probe_waited = Duration::ZERO;
-        self.report(ServerEvent::Connected, work);
+        self.report(ServerEvent::Connected, context);
     }
 
-    /// Handles the response to a probe that was half-closed at `asked_at`.
-    fn probed(&mut self, probe: &Connection, asked_at: Instant, work: &mut Work, now: Instant) {
-        let fin = probe.fin(asked_at, now);
-        let waited = fin.answered_in;
+    fn on_tcp_state(&mut self, index: usize, tcp_state: TcpState, context: &mut Work, now: Instant) {
+        if tcp_state.has_vanished() {
+            self.lose(index, Loss::Vanished, context, now);
+            return;
+        }
+
+        let connection = &mut self.session.connections[index];
+        let is_transmitting = connection.note(tcp_state, now);
+        if is_transmitting {
+            context.has_progress = true;
+        }
+
+        // On a slow path, a probe can overtake the first lines, and then proves nothing about them. An empty send
+        // queue also shows delivery, where an emulator such as qemu-user provides no TCP statistics.
+        let has_undelivered_lines =
+            connection.has_unconfirmed_lines() && connection.is_sending && !tcp_state.has_delivered();
+        if has_undelivered_lines && !self.is_port_verified(now) {
+            self.session.takes_lines_at = None;
+        }
+
+        if self.settings.confirm == GraphiteConfirm::Kernel {
+            self.confirm_acknowledged(index, context, now);
+        }
+    }
+
+    /// Whether the port has read lines without closing the connection, so that it is not a pickle port.
+    fn is_port_verified(&self, now: Instant) -> bool {
+        self.session.takes_lines_at.is_some_and(|verified_at| now >= verified_at)
+    }
+
+    fn on_fin(&mut self, index: usize, context: &mut Work, now: Instant) {
+        let connection = &mut self.session.connections[index];
+        let Phase::Asked(half_closed_at) = connection.phase else {
+            self.lose(index, Loss::ClosedEarly, context, now);
+            return;
+        };
+        connection.phase = Phase::Answered { half_closed_at, fin_at: now };
+
+        let latency = now - half_closed_at;
+        let is_prompt = latency < connection.round_trip + SETTLES;
+        if self.session.quickest.is_none_or(|min_latency| latency < min_latency) {
+            self.session.quickest = Some(latency);
+        }
+
+        if let Some(sample) = connection.answer(now) {
+            // Close only the socket. The carrier keeps its lines until the FIN is classified.
+            context.actions.push((connection.id, Action::Close));
+            self.window.answered(sample, self.allowed(now));
+        } else {
+            let probe = self.close(index, context);
+            self.probed(&probe, half_closed_at, context, now);
+        }
+
+        if is_prompt {
+            self.note_passed(half_closed_at, now);
+        }
+    }
+
+    /// Handles the response to a probe.
+    fn probed(&mut self, probe: &Connection, half_closed_at: Instant, context: &mut Work, now: Instant) {
+        let fin = probe.fin(half_closed_at, now);
+        let latency = fin.answered_in;
+
         // A timeout closes every probe after the same delay, so a late response counts only if another probe has waited
         // longer. A carrier cannot prove this, because a proxy resets its timer while it forwards data.
-        let may_be_timeout = waited >= LATE && waited + SLOW > self.half_closed_lasts(now);
+        let may_be_timeout = latency >= LATE && latency + SLOW > self.half_closed_lasts(now);
+
         self.session.probed_at = Some(now);
-        self.session.probe_waited = self.session.probe_waited.max(waited);
+        self.session.probe_waited = self.session.probe_waited.max(latency);
         if fin.may_have_given_up() {
             return;
         }
-        let older = self.loaded().find(|it| it.phase == Phase::Open && it.loaded_at() <= Some(asked_at));
-        if let Some(carrier) = older.filter(|_| self.session.takes_lines_at.is_none()) {
-            work.actions.push((carrier.id, Action::Use(Request::State)));
+
+        // Graphite has read the lines that preceded the probe, unless the TCP state shows them still in transit.
+        if self.session.takes_lines_at.is_none()
+            && let Some(carrier) = self.find_carrier_written_by(half_closed_at)
+        {
+            context.actions.push((carrier.id, Action::Use(Request::State)));
             self.session.takes_lines_at = Some(now + SETTLES);
         }
-        work.has_progress |= self.is_loaded() && !self.is_overdue;
+
+        if self.is_loaded() && !self.is_overdue {
+            context.has_progress = true;
+        }
         if may_be_timeout {
             return;
         }
+
         self.hung.responded(&self.endpoint);
-        let vouches = probe.bytes > 0 && waited < VOUCHED_WITHIN + probe.round_trip;
-        let was_waiting =
-            |it: &&mut Connection| !matches!(it.phase, Phase::Answered(_, at) if now > at + SETTLES);
-        for connection in
-            self.session.connections.iter_mut().filter(|it| it.loaded_at().is_some()).filter(was_waiting)
-        {
-            connection.probed_at = Some(now);
-            connection.vouched_at = vouches.then_some(now).or(connection.vouched_at);
-        }
-        if probe.bytes == 0 && waited >= probe.round_trip + SETTLES {
-            self.paused(waited, now);
+        let has_read_line = probe.bytes > 0 && latency < VOUCHED_WITHIN + probe.round_trip;
+        self.record_probe_on_carriers(has_read_line, now);
+
+        let was_blocked = probe.bytes == 0 && latency >= probe.round_trip + SETTLES;
+        if was_blocked {
+            self.paused(latency, now);
         }
     }
 
-    /// Marks the connections overtaken by a prompt response to the half-close at `asked_at`. A single Graphite server
-    /// would have responded to every older probe first.
-    fn note_passed(&mut self, asked_at: Instant, now: Instant) {
-        let is_older = |it: &Connection| it.asked_since().is_some_and(|at| at + SLOW <= asked_at);
-        if self.probes().any(|it| it.bytes == 0 && is_older(it)) {
-            for connection in self.session.connections.iter_mut().filter(|it| is_older(it)) {
+    /// An open carrier whose oldest lines were written no later than `time`.
+    fn find_carrier_written_by(&self, time: Instant) -> Option<&Connection> {
+        self.loaded()
+            .filter(|carrier| carrier.phase == Phase::Open)
+            .find(|carrier| carrier.loaded_at().is_some_and(|written_at| written_at <= time))
+    }
+
+    /// Records a probe response as evidence for the carriers that are waiting. `has_read_line` is whether it was a
+    /// prompt response to a non-empty probe.
+    fn record_probe_on_carriers(&mut self, has_read_line: bool, now: Instant) {
+        for connection in &mut self.session.connections {
+            let has_settled =
+                matches!(connection.phase, Phase::Answered { fin_at, .. } if now > fin_at + SETTLES);
+            if has_settled || !connection.has_unconfirmed_lines() {
+                continue;
+            }
+
+            connection.probed_at = Some(now);
+            if has_read_line {
+                connection.vouched_at = Some(now);
+            }
+        }
+    }
+
+    /// Marks the connections overtaken by a prompt response to the half-close at `half_closed_at`. A single Graphite
+    /// server would have responded to every older probe first.
+    fn note_passed(&mut self, half_closed_at: Instant, now: Instant) {
+        let is_overtaken = |connection: &Connection| {
+            connection.asked_since().is_some_and(|waiting_since| waiting_since + SLOW <= half_closed_at)
+        };
+
+        let has_overtaken_empty_probe = self.probes().any(|probe| probe.bytes == 0 && is_overtaken(probe));
+        if !has_overtaken_empty_probe {
+            return;
+        }
+
+        for connection in &mut self.session.connections {
+            if is_overtaken(connection) {
                 connection.passed_at.get_or_insert(now);
             }
         }
     }
 
-    /// Records that Graphite has resumed reading after a pause of length `time`.
-    fn paused(&mut self, time: Duration, now: Instant) {
+    /// Records that Graphite has resumed reading after a pause of this `duration`.
+    fn paused(&mut self, duration: Duration, now: Instant) {
         self.slow_at = Some(now);
-        self.pause = Some((time.max(self.usual_pause(now) / 2), now));
+
+        // One short pause at most halves the estimate.
+        let min_duration = self.usual_pause(now) / 2;
+        self.pause = Some(ReadPause { duration: duration.max(min_duration), ended_at: now });
     }
 
-    fn confirm_acknowledged(&mut self, index: usize, work: &mut Work, now: Instant) {
+    /// With `confirm: kernel`, confirms the writes that the peer's kernel has acknowledged.
+    fn confirm_acknowledged(&mut self, index: usize, context: &mut Work, now: Instant) {
         // A pickle port also acknowledges the first lines before it closes the connection.
-        if now < *self.session.takes_lines_at.get_or_insert(now + SETTLES) {
+        self.session.takes_lines_at.get_or_insert(now + SETTLES);
+        if !self.is_port_verified(now) {
             return;
         }
-        while let Some(Write { pieces, at, bytes, in_flight }) =
-            self.session.connections[index].take_acknowledged()
-        {
-            self.window.answered(Answer { bytes, in_flight, took: now - at }, self.allowed(now));
-            pieces.iter().for_each(|piece| work.queue.confirm(piece));
-            self.report(ServerEvent::Delivered, work);
-            work.has_progress = true;
+
+        while let Some(write) = self.session.connections[index].take_acknowledged() {
+            let sample = Answer { bytes: write.bytes, in_flight: write.in_flight, took: now - write.at };
+            self.window.answered(sample, self.allowed(now));
+
+            context.queue.confirm(&write.pieces);
+            self.report(ServerEvent::Delivered, context);
+            context.has_progress = true;
         }
     }
 
-    /// Classifies the FINs that have settled, and abandons connections that have timed out. `has_other` is whether
-    /// another receiver is reading.
-    pub(crate) fn settle(&mut self, has_other: bool, work: &mut Work, timer: &Timer) {
+    /// Classifies the FINs that have settled, and abandons connections that have timed out. `is_another_reading` is
+    /// whether another endpoint is reading.
+    pub(crate) fn settle(&mut self, is_another_reading: bool, context: &mut Work, timer: &Timer) {
+        // Closing a connection moves the next one to its index.
         let mut index = 0;
         while let Some(connection) = self.session.connections.get(index) {
-            match (connection.phase, self.exceeded_patience(connection, has_other, timer)) {
-                (Phase::Answered(asked_at, at), _) if timer.reached(at + SETTLES) => {
-                    index += usize::from(!self.judge(index, connection.fin(asked_at, at), at, work, timer));
+            if let Some(failure) = self.exceeded_patience(connection, is_another_reading, timer) {
+                self.lose(index, failure, context, timer.now);
+                continue;
+            }
+
+            let is_probe = connection.kind == Kind::Probe;
+            match connection.phase {
+                Phase::Answered { half_closed_at, fin_at } if timer.reached(fin_at + SETTLES) => {
+                    let fin = connection.fin(half_closed_at, fin_at);
+                    let is_closed = self.judge(index, fin, fin_at, context, timer);
+                    if !is_closed {
+                        index += 1;
+                    }
                 }
-                (_, Some(loss)) => self.lose(index, loss, work, timer.now),
-                (Phase::Asked(at), _)
-                    if connection.kind == Kind::Probe && timer.reached(at + PATIENCE / 3) =>
-                {
-                    self.close(index, work);
+                Phase::Asked(half_closed_at) if is_probe && timer.reached(half_closed_at + PROBE_TIMEOUT) => {
+                    self.close(index, context);
                 }
                 _ => index += 1,
             }
         }
     }
 
-    /// Returns the error for `connection` if its lines have timed out.
-    fn exceeded_patience(&self, connection: &Connection, has_other: bool, timer: &Timer) -> Option<Loss> {
-        let (since, now) = (connection.silent_since()?, timer.now);
-        let pause = self.usual_pause(now);
-        let waited = |since: Instant, time: Duration| timer.reached(since + time).then_some(time);
+    /// Returns the failure for `connection` if its lines have timed out while awaiting a response.
+    fn exceeded_patience(
+        &self,
+        connection: &Connection,
+        is_another_reading: bool,
+        timer: &Timer,
+    ) -> Option<Loss> {
+        let silent_since = connection.silent_since()?;
+        if timer.reached(silent_since + PATIENCE) {
+            return Some(Loss::Silent(PATIENCE));
+        }
+
         // Detect a load balancer with one hung backend. A server that resumes after a pause may also respond out of
         // order, so exclude that case.
-        let passed_at = connection.passed_at.filter(|_| pause.is_zero());
-        let silent = waited(since, PATIENCE)
-            .or_else(|| waited(passed_at?.max(since), LATE))
-            // This receiver has stopped reading, but another has not.
-            .or_else(|| waited(unread_since(connection).filter(|_| has_other)?, PATIENCE_BESIDE_OTHERS));
-        // Carbon can lose track of a connection that arrived just as its cache filled up, while serving all others.
-        let may_be_forgotten = pause >= SLOW && is_within(connection.probed_at, PROVEN_AGE, now);
-        let went_on_at = self.pause.filter(|_| may_be_forgotten).map(|(_, ended)| since.max(ended));
-        let forgotten =
-            || waited(went_on_at?, PATIENCE_BESIDE_OTHERS + 2 * self.answered_in.unwrap_or(PATIENCE));
-        silent.map(Loss::Silent).or_else(|| forgotten().map(Loss::Forgotten))
-    }
+        let usual_pause = self.usual_pause(timer.now);
+        if usual_pause.is_zero()
+            && let Some(overtaken_at) = connection.passed_at
+            && timer.reached(overtaken_at.max(silent_since) + LATE)
+        {
+            return Some(Loss::Silent(LATE));
+        }
 
-    /// Classifies a FIN received `at` this time. Returns `false` if the verdict must wait for a probe.
-    fn judge(&mut self, index: usize, fin: Fin, at: Instant, work: &mut Work, timer: &Timer) -> bool {
-        let now = timer.now;
-        let connection = &self.session.connections[index];
-        let witnessed_for = self.standing().and_then(|witness| at.checked_duration_since(witness.opened_at));
-        let other_ended = is_within(self.ended_at.filter(|&ended| ended > connection.opened_at), SETTLES, at);
-        let evidence = Evidence {
-            runs: witnessed_for.is_some() && !other_ended,
-            idle_lasts: witnessed_for.unwrap_or_default().max(self.idle_lasted.saturating_sub(SLOW)),
-            half_closed_lasts: self.half_closed_lasts(now),
-            is_slow: is_within(self.slow_at, SLOW_FOR, now),
-            is_doubted: self.doubts_carriers(now) || witnessed_for < Some(fin.age) && fin.age < PROVEN_AGE,
-            // Once empty probes complete immediately again, only a non-empty probe shows that Graphite is reading.
-            has_paused: self.has_paused((fin.quiet_for + SETTLES).clamp(PROVEN_AGE, LATE), at),
-            is_vouched_for: is_within(connection.vouched_at, LATE, at),
-        };
-        // A probe that started before the FIN may still rule out a timeout by waiting longer.
-        let may_be_outlasted = |since| since <= at && !timer.reached(since + fin.outlasted_after());
-        match judge(fin, evidence) {
-            Ok(()) => self.confirm(index, fin, work, now),
-            Err(Loss::Late | Loss::Unvouched) if self.probing_since().is_some_and(may_be_outlasted) => {
-                return false;
-            }
-            Err(loss) => {
-                tracing::debug!(?fin, ?evidence, "FIN not accepted as a receipt");
-                self.lose(index, loss, work, now);
+        // This endpoint has stopped reading, but another has not.
+        if is_another_reading
+            && let Some(unread_since) = connection.unread_since()
+            && timer.reached(unread_since + PATIENCE_BESIDE_OTHERS)
+        {
+            return Some(Loss::Silent(PATIENCE_BESIDE_OTHERS));
+        }
+
+        // Carbon can lose track of a connection that arrived just as its cache filled up, while serving all others.
+        let may_be_starved = usual_pause >= SLOW && is_within(connection.probed_at, PROVEN_AGE, timer.now);
+        if may_be_starved && let Some(pause) = self.pause {
+            let latency_allowance = 2 * self.answered_in.unwrap_or(PATIENCE);
+            let timeout = PATIENCE_BESIDE_OTHERS + latency_allowance;
+            if timer.reached(silent_since.max(pause.ended_at) + timeout) {
+                return Some(Loss::Forgotten(timeout));
             }
         }
+
+        None
+    }
+
+    /// Classifies a FIN and closes its connection. Returns `false` instead if the decision must wait for a probe.
+    fn judge(&mut self, index: usize, fin: Fin, fin_at: Instant, context: &mut Work, timer: &Timer) -> bool {
+        let evidence = self.collect_evidence(&self.session.connections[index], fin, fin_at, timer.now);
+        let Err(failure) = judge(fin, evidence) else {
+            self.confirm(index, fin, context, timer.now);
+            return true;
+        };
+
+        // A probe that started before the FIN may still rule out a timeout by waiting longer.
+        if matches!(failure, Loss::Late | Loss::Unvouched)
+            && let Some(probing_since) = self.probing_since()
+            && probing_since <= fin_at
+            && !timer.reached(probing_since + fin.outlasted_after())
+        {
+            return false;
+        }
+
+        tracing::debug!(?fin, ?evidence, "FIN not accepted as a receipt");
+        self.lose(index, failure, context, timer.now);
         true
     }
 
-    fn confirm(&mut self, index: usize, fin: Fin, work: &mut Work, now: Instant) {
+    /// Collects what the other connections show about the FIN on `carrier`.
+    fn collect_evidence(&self, carrier: &Connection, fin: Fin, fin_at: Instant, now: Instant) -> Evidence {
+        // A witness counts only if it was already open at the FIN.
+        let witness_age =
+            self.standing().and_then(|witness| fin_at.checked_duration_since(witness.opened_at));
+        let has_older_witness = witness_age.is_some_and(|age| age >= fin.age);
+        let is_young_and_unwitnessed = fin.age < PROVEN_AGE && !has_older_witness;
+
+        let has_peer_closed_another = self
+            .ended_at
+            .is_some_and(|closed_at| closed_at > carrier.opened_at && fin_at < closed_at + SETTLES);
+
+        // Once empty probes complete immediately again, only a non-empty probe shows that Graphite is reading.
+        let max_pause_age = (fin.quiet_for + SETTLES).clamp(PROVEN_AGE, LATE);
+
+        Evidence {
+            runs: witness_age.is_some() && !has_peer_closed_another,
+            idle_lasts: witness_age.unwrap_or_default().max(self.idle_lasted.saturating_sub(SLOW)),
+            half_closed_lasts: self.half_closed_lasts(now),
+            is_slow: is_within(self.slow_at, SLOW_FOR, now),
+            is_doubted: self.doubts_carriers(now) || is_young_and_unwitnessed,
+            has_paused: self.has_paused(max_pause_age, fin_at),
+            is_vouched_for: is_within(carrier.vouched_at, LATE, fin_at),
+        }
+    }
+
+    /// Closes a carrier whose FIN is a receipt, and confirms its lines.
+    fn confirm(&mut self, index: usize, fin: Fin, context: &mut Work, now: Instant) {
         if fin.quiet_for >= LATE {
             self.paused(fin.quiet_for, now);
         }
-        let connection = self.close(index, work);
-        if matches!(connection.phase, Phase::Answered(asked_at, at) if at >= asked_at + SLOW) {
+        if fin.asked_for >= SLOW {
             self.slow_at = Some(now);
         }
-        connection.into_pieces().iter().for_each(|piece| work.queue.confirm(piece));
-        self.report(ServerEvent::Delivered, work);
-        (self.session.retry_at, self.answered_in) = (None, Some(fin.answered_in));
-        (self.is_overdue, self.is_refusing) = (false, false);
+
+        let carrier = self.close(index, context);
+        context.queue.confirm(&carrier.into_pieces());
+        self.report(ServerEvent::Delivered, context);
+        context.has_progress = true;
+
+        // A receipt shows that the endpoint is healthy.
+        self.session.retry_at = None;
+        self.answered_in = Some(fin.answered_in);
+        self.is_overdue = false;
+        self.is_refusing = false;
         self.hung.responded(&self.endpoint);
-        work.has_progress = true;
     }
 
     /// Closes a connection without a receipt. Its lines will be resent.
-    fn lose(&mut self, index: usize, loss: Loss, work: &mut Work, now: Instant) {
-        let connection = self.close(index, work);
+    fn lose(&mut self, index: usize, failure: Loss, context: &mut Work, now: Instant) {
+        let connection = self.close(index, context);
         let age = now - connection.opened_at;
-        tracing::debug!(endpoint = %self.endpoint, kind = ?connection.kind, connection.bytes, age = %Rounded(age), %loss, "connection closed");
-        match &loss {
-            Loss::Unreachable(error) if error.is_refused() => self.report(ServerEvent::Refused, work),
-            Loss::Broken(_) | Loss::ClosedEarly | Loss::ClosedUnread(_) | Loss::Vanished => {
-                self.report(ServerEvent::Disconnected, work)
-            }
-            _ => {}
-        }
+        tracing::debug!(
+            endpoint = %self.endpoint,
+            kind = ?connection.kind,
+            connection.bytes,
+            age = %Rounded(age),
+            loss = %failure,
+            "connection closed"
+        );
 
-        if loss.is_by_peer() {
-            self.ended_at = Some(now);
-        }
-        if loss.is_by_peer() && age < YOUNG || matches!(loss, Loss::Proxy) && !self.is_doubted(now) {
-            self.doubted_at = Some(now);
-        }
-        match (connection.kind, &loss) {
-            (Kind::Probe, _) => return self.session.probed_at = Some(now),
-            (Kind::Witness, _) if loss.is_by_peer() => self.idle_lasted = age,
-            (Kind::Carrier, Loss::Late | Loss::Unvouched | Loss::Silent(_) | Loss::Forgotten(_)) => {
-                self.window.overdue(connection.bytes);
-                self.is_overdue = true;
+        match &failure {
+            Loss::Unreachable(error) if error.is_refused() => self.report(ServerEvent::Refused, context),
+            Loss::Broken(_) | Loss::ClosedEarly | Loss::ClosedUnread(_) | Loss::Vanished => {
+                self.report(ServerEvent::Disconnected, context)
             }
             _ => {}
         }
+        self.record_failure_evidence(&connection, &failure, now);
+
         // Closing an idle connection is not a failure. If the peer is down, the next connection attempt will fail.
-        if loss.is_by_peer() && connection.loaded_at().is_none() && age >= SLOW {
+        let is_idle_close = failure.is_by_peer() && !connection.has_unconfirmed_lines() && age >= SLOW;
+        if is_idle_close || connection.kind == Kind::Probe {
             return;
         }
-        // The lines are not suspected if the close came long after them, which indicates a timeout, or if an earlier
-        // witness was closed too, which indicates a proxy without a backend.
-        let ends_all = self.has(|it| it.is(Kind::Witness, Phase::Open) && it.id > connection.id);
-        let may_be_at_fault =
-            loss.is_by_peer() && !ends_all && is_within(connection.writes.back().map(|it| it.at), LATE, now);
-        let is_first = self.session.takes_lines_at.is_none_or(|at| now < at);
-        let refuses =
-            is_first && (may_be_at_fault || connection.kind == Kind::Witness && connection.bytes > 0);
-        let error = match &loss {
-            Loss::Unreachable(_) => loss.to_string(),
-            Loss::ClosedEarly | Loss::ClosedUnread(_) | Loss::Broken(_) if refuses => {
-                format!(
-                    "{} closes the connection when it receives plaintext lines; check that it is not a pickle port",
-                    self.endpoint
-                )
-            }
-            _ => format!("{}: {loss}", self.endpoint),
-        };
-        if self.settings.has_stand_ins && matches!(loss, Loss::Silent(_)) {
+
+        let may_be_poison = failure.is_by_peer() && self.may_lines_have_caused_close(&connection, now);
+        let was_port_test = connection.kind == Kind::Witness && connection.bytes > 0;
+        let may_be_pickle_port = !self.is_port_verified(now) && (may_be_poison || was_port_test);
+        if may_be_pickle_port && may_be_poison {
+            self.session.takes_lines_at = None;
+            self.is_refusing = true;
+        }
+
+        if self.settings.has_stand_ins && matches!(failure, Loss::Silent(_)) {
             match self.settings.confirm {
                 GraphiteConfirm::HalfClose => self.hung.timed_out(&self.endpoint),
                 GraphiteConfirm::Kernel => self.session.hung_at = Some(now),
             }
         }
-        if loss.is_failure() {
+        if failure.is_failure() {
             self.session.retry_at = Some(now + AVOIDED_FOR);
         }
-        if may_be_at_fault && is_first {
-            (self.session.takes_lines_at, self.is_refusing) = (None, true);
+
+        let chunks = connection.into_pieces();
+        context.errors.push(FailureReport {
+            error: self.format_failure(&failure, may_be_pickle_port),
+            fault: failure.kind().at(&self.endpoint),
+            unconfirmed_chunks: chunks.len(),
+        });
+        context.queue.lose(chunks, may_be_poison);
+    }
+
+    /// Records what the failure of `connection` shows about the peer.
+    fn record_failure_evidence(&mut self, connection: &Connection, failure: &Loss, now: Instant) {
+        if failure.is_by_peer() {
+            self.ended_at = Some(now);
         }
-        let pieces = connection.into_pieces();
-        work.errors.push((error, loss.kind().at(&self.endpoint), pieces.len()));
-        work.queue.lose(pieces, may_be_at_fault);
+
+        // The suspicion itself causes FINs to be attributed to a proxy, so those FINs do not extend it.
+        let age = now - connection.opened_at;
+        let is_early_close = failure.is_by_peer() && age < YOUNG;
+        let is_first_proxy_fin = matches!(failure, Loss::Proxy) && !self.is_doubted(now);
+        if is_early_close || is_first_proxy_fin {
+            self.doubted_at = Some(now);
+        }
+
+        let is_timeout =
+            matches!(failure, Loss::Late | Loss::Unvouched | Loss::Silent(_) | Loss::Forgotten(_));
+        match connection.kind {
+            Kind::Probe => self.session.probed_at = Some(now),
+            Kind::Witness if failure.is_by_peer() => self.idle_lasted = age,
+            Kind::Carrier if is_timeout => {
+                self.window.overdue(connection.bytes);
+                self.is_overdue = true;
+            }
+            Kind::Witness | Kind::Carrier => {}
+        }
+    }
+
+    /// Whether the peer may have closed `connection` because of the lines on it.
+    fn may_lines_have_caused_close(&self, connection: &Connection, now: Instant) -> bool {
+        // If an earlier witness was closed too, that indicates a proxy without a backend.
+        let has_newer_witness =
+            self.has(|other| other.is(Kind::Witness, Phase::Open) && other.id > connection.id);
+        if has_newer_witness {
+            return false;
+        }
+
+        // A close long after the lines indicates a timeout.
+        let last_write_at = connection.writes.back().map(|write| write.at);
+        is_within(last_write_at, LATE, now)
+    }
+
+    fn format_failure(&self, failure: &Loss, may_be_pickle_port: bool) -> String {
+        match failure {
+            Loss::Unreachable(_) => failure.to_string(),
+            Loss::ClosedEarly | Loss::ClosedUnread(_) | Loss::Broken(_) if may_be_pickle_port => {
+                format!(
+                    "{} closes the connection when it receives plaintext lines; check that it is not a pickle port",
+                    self.endpoint
+                )
+            }
+            _ => format!("{}: {failure}", self.endpoint),
+        }
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use std::cell::Cell;
-
     use super::*;
+    use crate::sink::graphite::connection::Write;
     use crate::sink::graphite::hung::HungEndpoints;
     use crate::sink::graphite::queue::Queue;
     use crate::sink::graphite::receiver::Settings;
@@ -332,39 +516,33 @@ mod tests {
     /// A thread-per-connection Graphite server responds in any order when it resumes after a pause.
     #[test]
     fn a_connection_overtaken_after_a_long_wait_still_has_time_to_respond() {
-        let (began, settings) = (
-            Instant::now(),
-            Settings {
-                confirm: GraphiteConfirm::HalfClose,
-                carriers_max: 4,
-                is_in_order: false,
-                has_stand_ins: false,
-            },
-        );
-        let endpoint = SocketAddr::from(([127, 0, 0, 1], 2003)).into();
-        let mut receiver = Receiver::new(0, endpoint, settings, HungEndpoints::default());
-        let queue = Queue::new(1, Box::new(|_| ()));
-        let mut work = Work {
-            queue,
-            actions: Vec::new(),
-            errors: Vec::new(),
-            server_events: Vec::new(),
-            has_progress: false,
+        let start = Instant::now();
+        let settings = Settings {
+            confirm: GraphiteConfirm::HalfClose,
+            carriers_max: 4,
+            is_in_order: false,
+            has_stand_ins: false,
         };
-        for (number, kind, asked_after) in [(1, Kind::Carrier, 0), (2, Kind::Probe, 2), (3, Kind::Probe, 12)]
-        {
-            let at = began + SLOW * asked_after;
-            let connection = Connection { phase: Phase::Asked(at), ..Connection::new((0, number), kind, at) };
-            receiver.session.connections.push(connection);
-        }
-        let write = Write { pieces: Vec::new(), at: began, bytes: 100, in_flight: 100 };
-        receiver.session.connections[0].writes.push_back(write);
+        let address = SocketAddr::from(([127, 0, 0, 1], 2003));
+        let mut endpoint = Receiver::new(0, address.into(), settings, HungEndpoints::default());
+        let mut context = Work::new(Queue::new(1, Box::new(|_| ())));
 
-        receiver.handle((0, 3), Input::Fin, &mut work, began + SLOW * 12);
-        let is_loaded = [12, 21, 22].map(|seconds| {
-            receiver.settle(false, &mut work, &Timer { now: began + SLOW * seconds, next: Cell::default() });
-            receiver.is_loaded()
-        });
-        assert_eq!(is_loaded, [true, true, false]);
+        for (serial, role, seconds) in [(1, Kind::Carrier, 0), (2, Kind::Probe, 2), (3, Kind::Probe, 12)] {
+            let half_closed_at = start + SLOW * seconds;
+            let id = ConnectionId { endpoint_index: 0, serial };
+            let mut connection = Connection::new(id, role, half_closed_at);
+            connection.phase = Phase::Asked(half_closed_at);
+            endpoint.session.connections.push(connection);
+        }
+        let write = Write { pieces: Vec::new(), at: start, bytes: 100, in_flight: 100 };
+        endpoint.session.connections[0].writes.push_back(write);
+
+        let newest_probe = ConnectionId { endpoint_index: 0, serial: 3 };
+        endpoint.handle(newest_probe, Input::Fin, &mut context, start + SLOW * 12);
+
+        for (seconds, is_still_waiting) in [(12, true), (21, true), (22, false)] {
+            endpoint.settle(false, &mut context, &Timer::new(start + SLOW * seconds));
+            assert_eq!(endpoint.is_loaded(), is_still_waiting, "after {seconds} s");
+        }
     }
 }

@@ -1,11 +1,11 @@
-//! Opens the connections of a receiver, writes lines to them, and half-closes them.
+//! Opens the connections to an endpoint, writes lines to them, and half-closes them.
 
 use std::time::Duration;
 
 use tokio::time::Instant;
 use topology::model::GraphiteConfirm;
 
-use super::{Receiver, Settings, Work};
+use super::{Receiver, Work};
 use crate::batch::BATCH_RAW_BYTES_MAX;
 use crate::sink::graphite::connection::{Action, Connection, Kind, Phase, Request, Timer, Write, is_within};
 use crate::sink::graphite::verdict::{GIVES_UP, LATE, PROVEN_AGE, PUNCTUAL, READ_AHEAD_BYTES, SETTLES, SLOW};
@@ -23,193 +23,329 @@ const VOUCH_AFTER: Duration = Duration::from_secs(7);
 const ASKED_APART: Duration = Duration::from_millis(10);
 /// Maximum number of outstanding probes.
 const PROBES_MAX: usize = 3;
+/// A pause is recent until the next probe has had time to complete.
+const MAX_RECENT_PAUSE_AGE: Duration = PROBE_AFTER.saturating_add(SLOW);
+/// The bounds on the interval between queries for the TCP state of a connection.
+const MIN_TCP_POLL_INTERVAL: Duration = Duration::from_millis(1);
+const MAX_TCP_POLL_INTERVAL: Duration = SLOW;
+/// With `confirm: kernel`, the poll interval is the time that the lines have waited, divided by this number.
+const TCP_POLL_BACKOFF_DIVISOR: u32 = 4;
 
 impl Receiver {
-    /// The bytes sent to Graphite that are awaiting a response.
+    /// The bytes sent to Graphite that are awaiting a response, except on stuck carriers.
     fn in_flight(&self, timer: &Timer) -> usize {
-        let counts = |since: Instant| self.settings.is_in_order || !timer.reached(since + STUCK_AFTER);
-        self.loaded()
-            .filter(|it| it.silent_since().is_some_and(counts))
-            .map(|connection| connection.bytes)
-            .sum()
+        let mut bytes = 0;
+        for carrier in self.loaded() {
+            let Some(silent_since) = carrier.silent_since() else { continue };
+
+            let may_be_overtaken = !self.settings.is_in_order && timer.reached(silent_since + STUCK_AFTER);
+            if !may_be_overtaken {
+                bytes += carrier.bytes;
+            }
+        }
+        bytes
     }
 
     /// The carrier that is accepting lines, or will be once its socket is writable.
     fn current(&self) -> Option<usize> {
-        let takes_lines = |it: &Connection| it.is(Kind::Carrier, Phase::Open) && !it.is_full();
-        let open = self.session.connections.iter().enumerate().filter(|(_, it)| takes_lines(it));
-        open.min_by_key(|(_, it)| (it.is_writing, it.loaded_at().is_none())).map(|(index, _)| index)
+        // Prefer a writable carrier, and then one that already has lines.
+        self.session
+            .connections
+            .iter()
+            .enumerate()
+            .filter(|(_, connection)| connection.is(Kind::Carrier, Phase::Open) && !connection.is_full())
+            .min_by_key(|(_, carrier)| (carrier.is_writing, !carrier.has_unconfirmed_lines()))
+            .map(|(index, _)| index)
     }
 
-    /// How many bytes the receiver can accept now, or as soon as a carrier is connected.
+    /// How many bytes the endpoint can accept now, or as soon as a carrier is connected.
     pub(crate) fn room(&self, timer: &Timer) -> usize {
-        let Settings { confirm, carriers_max, is_in_order, .. } = self.settings;
-        let current = self.current().map(|index| &self.session.connections[index]);
-        let in_flight = self.in_flight(timer);
-        let left = self.window.bytes().saturating_sub(in_flight);
-        // If all carriers are stuck, allow one more to overtake them.
-        let carriers_max = carriers_max + usize::from(in_flight == 0 && !is_in_order);
-        let carriers = self.loaded().filter(|it| is_in_order || it.silent_since().is_some()).count();
-        let room = match (confirm, current.filter(|it| it.loaded_at().is_some())) {
-            (GraphiteConfirm::HalfClose, Some(current)) if current.is_writing => 0,
+        let bytes_in_flight = self.in_flight(timer);
+        if !self.is_up(timer) {
+            return 0;
+        }
+
+        let free_window_bytes = self.window.bytes().saturating_sub(bytes_in_flight);
+        let partly_filled_carrier = self
+            .current()
+            .map(|index| &self.session.connections[index])
+            .filter(|carrier| carrier.has_unconfirmed_lines());
+
+        let capacity = match (self.settings.confirm, partly_filled_carrier) {
+            (GraphiteConfirm::HalfClose, Some(carrier)) if carrier.is_writing => 0,
             // A carrier may always fill its share, so that a backlog needs few connections.
-            (GraphiteConfirm::HalfClose, Some(current)) => current.share.0 - current.bytes,
-            (GraphiteConfirm::Kernel, Some(current)) if !current.is_writing => left,
-            _ if carriers >= carriers_max => 0,
-            _ => left,
+            (GraphiteConfirm::HalfClose, Some(carrier)) => carrier.max_bytes - carrier.bytes,
+            (GraphiteConfirm::Kernel, Some(carrier)) if !carrier.is_writing => free_window_bytes,
+            _ if self.can_use_another_carrier(bytes_in_flight) => free_window_bytes,
+            _ => 0,
         };
-        if self.is_up(timer) { room.min(BATCH_RAW_BYTES_MAX) } else { 0 }
+        capacity.min(BATCH_RAW_BYTES_MAX)
+    }
+
+    fn can_use_another_carrier(&self, bytes_in_flight: usize) -> bool {
+        let mut max_carriers = self.settings.carriers_max;
+        if self.settings.is_in_order {
+            return self.loaded().count() < max_carriers;
+        }
+
+        // If all carriers are stuck, allow one more to overtake them.
+        if bytes_in_flight == 0 {
+            max_carriers += 1;
+        }
+
+        let waiting_carriers = self.loaded().filter(|carrier| !carrier.has_received_fin()).count();
+        waiting_carriers < max_carriers
     }
 
     /// Writes queued lines up to the available capacity, or opens a carrier for them.
-    pub(crate) fn feed(&mut self, work: &mut Work, timer: &Timer) {
-        let Some(index) = self.current().filter(|&index| !self.session.connections[index].is_writing) else {
-            return self.dial_carrier(work, timer.now);
+    pub(crate) fn feed(&mut self, context: &mut Work, timer: &Timer) {
+        let writable_index = self.current().filter(|&index| !self.session.connections[index].is_writing);
+        let Some(index) = writable_index else {
+            self.dial_carrier(context, timer.now);
+            return;
         };
-        let (window, mut room, in_flight) = (self.window.bytes(), self.room(timer), self.in_flight(timer));
-        let connection = &mut self.session.connections[index];
-        if connection.loaded_at().is_none() && self.settings.confirm == GraphiteConfirm::HalfClose {
-            connection.share = ((window / self.settings.carriers_max).max(window.min(FIRST_BYTES)), window);
-            room = connection.share.0.min(BATCH_RAW_BYTES_MAX);
+
+        let mut capacity = self.room(timer);
+        let bytes_in_flight = self.in_flight(timer);
+        let carrier = &mut self.session.connections[index];
+
+        // A new carrier gets its share of the current window.
+        if !carrier.has_unconfirmed_lines() && self.settings.confirm == GraphiteConfirm::HalfClose {
+            let window_bytes = self.window.bytes();
+            let equal_share = window_bytes / self.settings.carriers_max;
+            let min_share = window_bytes.min(FIRST_BYTES);
+            carrier.max_bytes = equal_share.max(min_share);
+            carrier.window_bytes = window_bytes;
+            capacity = carrier.max_bytes.min(BATCH_RAW_BYTES_MAX);
         }
-        let (mut text, mut pieces) = (Vec::new(), Vec::new());
-        while text.len() < room
-            && let Some(place) = work.queue.next_for(self.last_id.0)
+
+        let mut text = Vec::new();
+        let mut chunks = Vec::new();
+        while text.len() < capacity
+            && let Some(chunk_index) = context.queue.next_for(self.index)
         {
-            pieces.extend(work.queue.take_piece(place, room - text.len(), &mut text));
+            if let Some(chunk) = context.queue.take_piece(chunk_index, capacity - text.len(), &mut text) {
+                chunks.push(chunk);
+            }
         }
+
         if text.is_empty() {
             // Graphite cannot represent any of these lines.
-            return pieces.iter().for_each(|piece| work.queue.confirm(piece));
+            context.queue.confirm(&chunks);
+            return;
         }
+
         let bytes = text.len();
-        connection.writes.push_back(Write { pieces, at: timer.now, bytes, in_flight: in_flight + bytes });
-        work.actions.push(connection.write(text, timer.now));
-        if connection.is_full() {
-            self.dial_carrier(work, timer.now);
+        carrier.writes.push_back(Write {
+            pieces: chunks,
+            at: timer.now,
+            bytes,
+            in_flight: bytes_in_flight + bytes,
+        });
+        context.actions.push(carrier.write(text, timer.now));
+
+        if carrier.is_full() {
+            self.dial_carrier(context, timer.now);
         }
     }
 
-    fn dial_carrier(&mut self, work: &mut Work, now: Instant) {
-        if self.has(|it| it.kind == Kind::Carrier && it.loaded_at().is_none()) {
+    /// Opens a carrier, unless there already is one without lines.
+    fn dial_carrier(&mut self, context: &mut Work, now: Instant) {
+        if self.has(|connection| connection.kind == Kind::Carrier && !connection.has_unconfirmed_lines()) {
             return;
         }
+
         // The first carrier waits for a probe. A Graphite that limits its connections must serve that probe first.
-        let is_first =
+        let is_first_carrier =
             self.settings.confirm == GraphiteConfirm::HalfClose && self.session.takes_lines_at.is_none();
-        if is_first && self.probes().next().is_none() {
-            self.dial(Kind::Probe, work, now);
+        if is_first_carrier && self.probes().next().is_none() {
+            self.dial(Kind::Probe, context, now);
         }
-        self.dial(Kind::Carrier, work, now);
+
+        self.dial(Kind::Carrier, context, now);
     }
 
     /// Writes a line to a new probe if a FIN is about to be late although empty probes complete immediately.
-    pub(super) fn load_probe(&mut self, index: usize, work: &mut Work, now: Instant) {
-        if self.probes().count() > 1 || self.has_paused(PROBE_AFTER + SLOW, now) {
+    pub(super) fn load_probe(&mut self, index: usize, context: &mut Work, now: Instant) {
+        let has_other_probes = self.probes().count() > 1;
+        if has_other_probes || self.has_paused(MAX_RECENT_PAUSE_AGE, now) {
             return;
         }
-        let needs_line = |it: &&Connection| {
-            it.asked_since().is_some_and(|at| now >= at + VOUCH_AFTER)
-                && !is_within(it.vouched_at, PROVEN_AGE, now)
-        };
-        let line = self.loaded().find(needs_line).and_then(|it| work.queue.line_to_repeat(it.pieces()));
-        if let Some(line) = line {
-            work.actions.push(self.session.connections[index].write(line, now));
+
+        let Some(carrier) = self.loaded().find(|carrier| needs_line_probe(carrier, now)) else { return };
+        let Some(line) = context.queue.line_to_repeat(carrier.pieces()) else { return };
+
+        let probe = &mut self.session.connections[index];
+        context.actions.push(probe.write(line, now));
+    }
+
+    /// Half-closes the probes that are needed, and the carriers that are full or old. If the source has stopped, it
+    /// also half-closes younger carriers.
+    pub(crate) fn ask(&mut self, has_source_stopped: bool, context: &mut Work, timer: &Timer) {
+        let needs_response = self.is_loaded() || self.hangs(timer.now);
+        let is_port_verified =
+            self.session.takes_lines_at.is_some_and(|verified_at| timer.reached(verified_at));
+        let is_dead_backend_suspected = self.doubts_carriers(timer.now);
+        let should_flush = has_source_stopped && self.has_half_close_interval_passed(timer);
+
+        // A proxy sends its own FIN if the half-close arrives before it has connected to Graphite.
+        let min_probe_age = if self.session.takes_lines_at.is_some() { SETTLES } else { Duration::ZERO };
+
+        for connection in &mut self.session.connections {
+            if connection.phase != Phase::Open || connection.is_writing {
+                continue;
+            }
+
+            let is_due = match connection.kind {
+                Kind::Witness => false,
+                Kind::Probe => needs_response && timer.reached(connection.opened_at + min_probe_age),
+                Kind::Carrier => {
+                    is_port_verified
+                        && is_receipt_due(connection, should_flush, is_dead_backend_suspected, timer)
+                }
+            };
+            if is_due {
+                context.actions.push(connection.start_half_close(timer.now));
+            }
         }
     }
 
-    /// Half-closes the carriers that are full or old. If the source `has_stopped`, it also half-closes younger ones.
-    pub(crate) fn ask(&mut self, has_stopped: bool, work: &mut Work, timer: &Timer) {
-        let needs_answer = self.is_loaded() || self.hangs(timer.now);
-        let may_ask = self.session.takes_lines_at.is_some_and(|at| timer.reached(at));
-        // A proxy sends its own FIN if the half-close arrives before it has connected to Graphite.
-        let probe_idles = self.session.takes_lines_at.map_or(Duration::ZERO, |_| SETTLES);
-        let is_doubted = self.doubts_carriers(timer.now);
-        let asked_at = |it: &Connection| match it.phase {
-            Phase::Asked(at) | Phase::Answered(at, _) => Some(at),
-            Phase::Dialling | Phase::Open => None,
-        };
-        let has_stopped = has_stopped
-            && self.loaded().filter_map(asked_at).max().is_none_or(|at| timer.reached(at + ASKED_APART));
-        for connection in &mut self.session.connections {
-            let is_due = match (connection.kind, connection.loaded_at()) {
-                _ if connection.phase != Phase::Open || connection.is_writing => false,
-                (Kind::Probe, _) => needs_answer && timer.reached(connection.opened_at + probe_idles),
-                (Kind::Carrier, Some(loaded_at)) if may_ask => {
-                    let is_done =
-                        connection.is_full() || has_stopped || timer.reached(loaded_at + PROVEN_AGE);
-                    let is_older = |age| timer.reached(connection.opened_at + age);
-                    // Without this wait, the FIN from a proxy that gives up could look like a prompt response.
-                    let is_unclear =
-                        is_older(GIVES_UP - SLOW) && !is_older(GIVES_UP + PUNCTUAL + connection.round_trip);
-                    is_done
-                        && (connection.bytes >= READ_AHEAD_BYTES
-                            || is_older(PROVEN_AGE)
-                            || !is_doubted && !is_unclear)
-                }
-                _ => false,
-            };
-            if is_due {
-                connection.phase = Phase::Asked(timer.now);
-                connection.sends(timer.now);
-                work.actions.push((connection.id, Action::Use(Request::HalfClose)));
-            }
+    fn has_half_close_interval_passed(&self, timer: &Timer) -> bool {
+        match self.loaded().filter_map(Connection::half_closed_at).max() {
+            Some(last_half_close_at) => timer.reached(last_half_close_at + ASKED_APART),
+            None => true,
         }
     }
 
     /// Opens missing connections, closes an unused one, and queries the kernel for bytes in transit.
-    pub(crate) fn maintain(&mut self, work: &mut Work, timer: &Timer) {
-        let kind = self.standing_kind();
-        if self.session.retry_at.is_none_or(|at| timer.reached(at)) {
+    pub(crate) fn maintain(&mut self, context: &mut Work, timer: &Timer) {
+        let is_in_backoff = self.session.retry_at.is_some_and(|retry_at| !timer.reached(retry_at));
+        if !is_in_backoff {
+            let permanent_role = self.standing_kind();
             if self.standing().is_some() {
                 self.session.retry_at = None;
-            } else if !self.has(|it| it.is(kind, Phase::Dialling)) {
-                self.dial(kind, work, timer.now);
+            } else if !self.has(|connection| connection.is(permanent_role, Phase::Dialling)) {
+                self.dial(permanent_role, context, timer.now);
             }
         }
-        if kind == Kind::Witness {
+
+        if self.settings.confirm == GraphiteConfirm::HalfClose {
             if self.needs_probe(timer) {
-                self.dial(Kind::Probe, work, timer.now);
+                self.dial(Kind::Probe, context, timer.now);
             }
-            // An idle timeout could fire on an old carrier just as it is half-closed.
-            let is_stale = |it: &Connection| match (it.kind, it.phase) {
-                (Kind::Carrier, Phase::Open) => it.bytes == 0 && timer.reached(it.opened_at + LATE),
-                (Kind::Probe, Phase::Open) => !self.is_loaded() && timer.reached(it.opened_at + SLOW),
-                _ => false,
-            };
-            if let Some(index) = self.session.connections.iter().position(is_stale) {
-                self.close(index, work);
+            if let Some(index) = self.find_connection_index(|connection| self.is_stale(connection, timer)) {
+                self.close(index, context);
             }
         }
+
         for connection in &self.session.connections {
-            let every = match (kind, connection.loaded_at()) {
-                // The TCP acknowledgement is the receipt. Poll for it less often the longer the lines wait.
-                (Kind::Carrier, Some(at)) => ((connection.state.1.max(at) - at) / 4).clamp(SLOW / 1000, SLOW),
-                _ if connection.is_sending && !matches!(connection.phase, Phase::Answered(..)) => SLOW,
-                _ => continue,
-            };
-            if timer.reached(connection.state.1 + every) {
-                work.actions.push((connection.id, Action::Use(Request::State)));
+            if let Some(interval) = self.tcp_poll_interval(connection)
+                && timer.reached(connection.polled_at + interval)
+            {
+                context.actions.push((connection.id, Action::Use(Request::State)));
             }
         }
     }
 
-    fn needs_probe(&self, timer: &Timer) -> bool {
-        let has_rested = |time| self.session.probed_at.is_none_or(|at| timer.reached(at + time));
-        let is_first = self.session.takes_lines_at.is_none();
-        let is_reason = |it: &Connection| match it.phase {
-            Phase::Open => {
-                let is_blocked =
-                    it.is_writing && it.silent_since().is_some_and(|at| timer.reached(at + LATE));
-                (is_first || is_blocked) && has_rested(PROBE_AFTER)
-            }
-            Phase::Asked(at) => timer.reached(at + PROBE_AFTER) && has_rested(PROBE_AFTER),
-            Phase::Dialling | Phase::Answered(..) => false,
-        };
-        // A single probe may be stuck, for example on one backend of a load balancer.
-        self.standing().is_some()
-            && self.probes().all(|it| timer.reached(it.opened_at + PROVEN_AGE))
-            && self.probes().count() < PROBES_MAX
-            && (self.loaded().any(is_reason) || self.hangs(timer.now) && has_rested(LATE))
+    /// Whether `connection` has been open for too long without being used.
+    fn is_stale(&self, connection: &Connection, timer: &Timer) -> bool {
+        if connection.phase != Phase::Open {
+            return false;
+        }
+
+        match connection.kind {
+            // An idle timeout could fire on an old carrier just as it is half-closed.
+            Kind::Carrier => connection.bytes == 0 && timer.reached(connection.opened_at + LATE),
+            Kind::Probe => !self.is_loaded() && timer.reached(connection.opened_at + SLOW),
+            Kind::Witness => false,
+        }
     }
+
+    /// The time between queries for the TCP state of `connection`, or `None` if it has nothing in transit.
+    fn tcp_poll_interval(&self, connection: &Connection) -> Option<Duration> {
+        // The TCP acknowledgement is the receipt. Poll for it less often the longer the lines wait.
+        if self.settings.confirm == GraphiteConfirm::Kernel
+            && let Some(written_at) = connection.loaded_at()
+        {
+            let wait_time = connection.polled_at.saturating_duration_since(written_at);
+            let interval = wait_time / TCP_POLL_BACKOFF_DIVISOR;
+            return Some(interval.clamp(MIN_TCP_POLL_INTERVAL, MAX_TCP_POLL_INTERVAL));
+        }
+
+        if connection.is_sending && !connection.has_received_fin() {
+            return Some(MAX_TCP_POLL_INTERVAL);
+        }
+        None
+    }
+
+    fn needs_probe(&self, timer: &Timer) -> bool {
+        if self.standing().is_none() {
+            return false;
+        }
+
+        // A single probe may be stuck, for example on one backend of a load balancer.
+        let are_all_probes_old = self.probes().all(|probe| timer.reached(probe.opened_at + PROVEN_AGE));
+        if !are_all_probes_old || self.probes().count() >= PROBES_MAX {
+            return false;
+        }
+
+        for carrier in self.loaded() {
+            if self.is_waiting_for_probe(carrier, timer) && self.has_probe_interval_passed(PROBE_AFTER, timer)
+            {
+                return true;
+            }
+        }
+
+        // A probe also detects the recovery of a hung endpoint.
+        self.hangs(timer.now) && self.has_probe_interval_passed(LATE, timer)
+    }
+
+    /// Whether `carrier` needs evidence that Graphite is reading.
+    fn is_waiting_for_probe(&self, carrier: &Connection, timer: &Timer) -> bool {
+        match carrier.phase {
+            Phase::Open => {
+                let is_first_carrier = self.session.takes_lines_at.is_none();
+                let is_blocked = carrier.is_writing
+                    && carrier.silent_since().is_some_and(|silent_since| timer.reached(silent_since + LATE));
+                is_first_carrier || is_blocked
+            }
+            Phase::Asked(half_closed_at) => timer.reached(half_closed_at + PROBE_AFTER),
+            Phase::Dialling | Phase::Answered { .. } => false,
+        }
+    }
+
+    fn has_probe_interval_passed(&self, interval: Duration, timer: &Timer) -> bool {
+        self.session.probed_at.is_none_or(|probed_at| timer.reached(probed_at + interval))
+    }
+}
+
+/// Whether the FIN for `carrier` is about to be late, and no non-empty probe has completed recently.
+fn needs_line_probe(carrier: &Connection, now: Instant) -> bool {
+    let Some(waiting_since) = carrier.asked_since() else { return false };
+    now >= waiting_since + VOUCH_AFTER && !is_within(carrier.vouched_at, PROVEN_AGE, now)
+}
+
+/// Whether `carrier` should stop waiting for more lines, and the response to a half-close could now be distinguished
+/// from the FIN of a proxy without a backend.
+fn is_receipt_due(
+    carrier: &Connection,
+    should_flush: bool,
+    is_dead_backend_suspected: bool,
+    timer: &Timer,
+) -> bool {
+    let Some(oldest_write_at) = carrier.loaded_at() else { return false };
+    let is_complete = carrier.is_full() || should_flush || timer.reached(oldest_write_at + PROVEN_AGE);
+
+    // Around this time, the FIN from a proxy that gives up could look like a prompt response.
+    let proxy_timeout_at = carrier.opened_at + GIVES_UP;
+    let is_near_proxy_timeout = timer.reached(proxy_timeout_at - SLOW)
+        && !timer.reached(proxy_timeout_at + PUNCTUAL + carrier.round_trip);
+
+    if !is_complete {
+        return false;
+    }
+
+    let has_reached_graphite =
+        carrier.bytes >= READ_AHEAD_BYTES || timer.reached(carrier.opened_at + PROVEN_AGE);
+    has_reached_graphite || (!is_dead_backend_suspected && !is_near_proxy_timeout)
 }

@@ -1,7 +1,7 @@
 //! The Prometheus remote write sink. A verified success response is its receipt (`success.rs`).
 //!
 //! Prometheus requires the samples of a series in timestamp order, so a batch waits only for earlier batches that share
-//! a series with it (`waiting.rs`). Queued batches from one sender are combined into a `Job`, which is normally one
+//! a series with it (`scheduler.rs`). Queued batches from one sender are combined into a job, which is normally one
 //! request. Several jobs run concurrently.
 //!
 //! Rejected samples are never dropped, because the cause is usually a database setting. The job isolates them with a
@@ -55,19 +55,21 @@ const TAKEN_BATCHES_MAX: usize = 2048;
 
 /// Receives notifications of samples that the database rejects. It must not block.
 pub trait Refusals: Send + Sync {
-    /// The database rejected this many `samples` for the first time. `answer` is its response text, if any.
-    fn refused(&self, samples: u64, fault: SampleFault, answer: &str);
+    /// The database rejected this many `samples` for the first time. `response` is its response text, if any.
+    fn refused(&self, samples: u64, error: SampleFault, response: &str);
 }
 
 /// Checks that the address is a database that accepts writes from this login. Returns its `out_of_order_time_window`,
 /// if it reports one.
 pub async fn try_out(upstream: &PrometheusUpstream) -> Result<Option<Duration>, WriteError> {
-    let memory = LinkMemory::default();
-    let connections = Arc::new(Connections::new(upstream, &memory));
-    let mut client = Client::new(upstream, memory, connections).await?;
+    let database = LinkMemory::default();
+    let transport = Arc::new(Connections::new(upstream, &database));
+    let mut client = Client::new(upstream, database, transport).await?;
     profile::learn(&mut client).await?;
+
     // A TLS port would also reject the malformed probe, so check that a valid request succeeds.
     client.write(&[]).await?;
+
     profile::out_of_order_window(&mut client).await
 }
 
@@ -86,42 +88,45 @@ impl PrometheusSink {
     /// Connects to the database.
     pub async fn open(
         upstream: &PrometheusUpstream,
-        memory: LinkMemory,
-        refusals: Arc<dyn Refusals>,
+        database: LinkMemory,
+        observer: Arc<dyn Refusals>,
     ) -> Result<Self, WriteError> {
-        Self::open_over(Arc::new(Connections::new(upstream, &memory)), upstream, memory, refusals).await
+        let transport = Arc::new(Connections::new(upstream, &database));
+        Self::open_over(transport, upstream, database, observer).await
     }
 
-    /// Like [`Self::open`], but over the given `connections`.
+    /// Like [`Self::open`], but over the given `transport`.
     pub async fn open_over(
-        connections: Arc<dyn Exchange>,
+        transport: Arc<dyn Exchange>,
         upstream: &PrometheusUpstream,
-        memory: LinkMemory,
-        refusals: Arc<dyn Refusals>,
+        database: LinkMemory,
+        observer: Arc<dyn Refusals>,
     ) -> Result<Self, WriteError> {
-        let mut client = Client::new(upstream, memory, connections).await?;
+        let mut client = Client::new(upstream, database, transport).await?;
         profile::learn(&mut client).await?;
         job::settle_unanswered(&client).await;
+
         Ok(Self {
             client,
             waiting: Waiting::default(),
             jobs: FuturesUnordered::new(),
             events: VecDeque::new(),
             failure: None,
-            refusals,
+            refusals: observer,
         })
     }
 
     fn start_jobs(&mut self) {
         while self.failure.is_none() && self.jobs.len() < CONNECTIONS_MAX {
-            let loads = self.waiting.next_job(self.client.memory.request_bytes());
-            if loads.is_empty() {
+            let batches = self.waiting.next_job(self.client.memory.request_bytes());
+            if batches.is_empty() {
                 return;
             }
-            let mut job = Job::new(loads, &self.client);
-            let in_flight = self.waiting.weight();
+
+            let mut job = Job::new(batches, &self.client);
+            let weight_in_flight = self.waiting.weight();
             self.jobs.push(Box::pin(async move {
-                let result = job.run(in_flight).await;
+                let result = job.run(weight_in_flight).await;
                 (job, result)
             }));
         }
@@ -130,7 +135,9 @@ impl PrometheusSink {
 
 impl Sink for PrometheusSink {
     async fn send(&mut self, lease: Lease) -> Result<(), SinkEnd> {
-        self.events.extend(self.waiting.push(lease, &self.client.upstream.labels));
+        if let Some(rejection) = self.waiting.push(lease, &self.client.upstream.labels) {
+            self.events.push_back(rejection);
+        }
         Ok(())
     }
 
@@ -139,6 +146,7 @@ impl Sink for PrometheusSink {
             if let Some(event) = self.events.pop_front() {
                 return Ok(event);
             }
+
             self.start_jobs();
             let Some((mut job, result)) = self.jobs.next().await else {
                 match &self.failure {
@@ -146,12 +154,17 @@ impl Sink for PrometheusSink {
                     None => std::future::pending().await,
                 }
             };
+
             match result {
                 Ok(()) => {
-                    job.loads.iter().for_each(|load| self.waiting.ended(load));
+                    for batch in &job.loads {
+                        self.waiting.ended(batch);
+                    }
                     self.events.extend(job.finish(&*self.refusals));
                 }
-                Err(error) => _ = self.failure.get_or_insert(error.into()),
+                Err(error) => {
+                    self.failure.get_or_insert(error.into());
+                }
             }
         }
     }
@@ -161,7 +174,7 @@ impl Sink for PrometheusSink {
     }
 
     fn has_room(&self) -> bool {
-        let bytes_max = self.client.memory.lock().window.bytes().max(TAKEN_BYTES_MIN);
-        self.failure.is_none() && self.waiting.weight() < bytes_max && self.waiting.len() < TAKEN_BATCHES_MAX
+        let max_weight = self.client.memory.lock().window.bytes().max(TAKEN_BYTES_MIN);
+        self.failure.is_none() && self.waiting.weight() < max_weight && self.waiting.len() < TAKEN_BATCHES_MAX
     }
 }

@@ -12,13 +12,14 @@ use super::answer::{self, Answer};
 use super::connections::Exchange;
 use super::error::{ANSWER_WITHIN, Rejection, WriteError};
 use super::meaning::Meaning;
+use super::memory::TenantStatus;
 use super::success::{Responder, Signature};
 use super::waiting::{Sample, hash};
 use super::{LinkMemory, SampleFault};
 use crate::dial::passcode;
 use crate::dial::path::Progress;
 use crate::http::{HttpError, Request, Response, header};
-use crate::remote_write::{Kind, Sender, TENANT_HEADERS, Version, Writer};
+use crate::remote_write::{Sender, TENANT_HEADERS, Version, Writer};
 
 /// The Prometheus endpoints for remote write and remote read.
 const WRITE: &str = "/api/v1/write";
@@ -35,6 +36,12 @@ const ATTEMPTS: usize = 3;
 /// was lost.
 const WITNESSES_MIN: usize = 8;
 const WITNESSES_MAX: usize = 256;
+/// The statuses with which a database rejects a body that it cannot parse.
+const INVALID_BODY_STATUSES: &[u16] = &[400, 415, 422];
+/// The statuses with which a database or proxy throttles requests.
+const THROTTLING_STATUSES: &[u16] = &[429, 503];
+/// The statuses that mean that a proxy got no response from its backend.
+const GATEWAY_ERROR_STATUSES: &[u16] = &[502, 504];
 
 /// A database client for one sender.
 #[derive(Clone)]
@@ -55,20 +62,21 @@ impl Client {
     /// Reads the passcode. The connection is opened by the first request.
     pub(super) async fn new(
         upstream: &PrometheusUpstream,
-        memory: LinkMemory,
-        connections: Arc<dyn Exchange>,
+        database: LinkMemory,
+        transport: Arc<dyn Exchange>,
     ) -> Result<Self, WriteError> {
         let authorization =
             passcode::authorization(upstream.login.as_deref(), upstream.passcode_file.as_deref()).await?;
+
         Ok(Self {
             upstream: Arc::new(upstream.clone()),
             authorization,
-            memory,
+            memory: database,
             progress: Progress::default(),
             sender: Sender::default(),
             has_lost_answer: false,
             success: None,
-            connections,
+            connections: transport,
         })
     }
 
@@ -82,7 +90,7 @@ impl Client {
     }
 
     pub(super) fn is_tenant_refused(&self) -> bool {
-        self.memory.lock().tenants.get(&self.tenant()) == Some(&None)
+        self.memory.lock().tenants.get(&self.tenant()) == Some(&TenantStatus::Rejected)
     }
 
     /// Whether characters that only some databases accept in names are replaced with `_`.
@@ -92,7 +100,7 @@ impl Client {
     }
 
     pub(super) async fn takes_empty_request(&mut self) -> bool {
-        self.write(&[]).await.is_ok_and(|answer| answer == Answer::Taken)
+        matches!(self.write(&[]).await, Ok(Answer::Taken))
     }
 
     fn version(&self) -> Version {
@@ -112,15 +120,22 @@ impl Client {
     /// Sends `samples` as one request, and retries if the response shows that the database needs plain names.
     pub(super) async fn write(&mut self, samples: &[&Sample]) -> Result<Answer, WriteError> {
         loop {
-            let (version, had_plain_names) = (self.version(), self.has_plain_names());
-            let mut writer = Writer::new(&self.sender, version, had_plain_names);
-            samples.iter().try_for_each(|it| writer.add(&it.entry))?;
-            let mut answer = self.post_verified(version, writer.finish()).await?;
-            if matches!(&answer, Answer::Refused(it) if it.meaning == Meaning::Note) {
-                answer = self.repeat_bare(samples).await?;
+            let version = self.version();
+            let used_plain_names = self.has_plain_names();
+            let mut writer = Writer::new(&self.sender, version, used_plain_names);
+            for sample in samples {
+                writer.add(&sample.entry)?;
             }
-            if had_plain_names || !matches!(&answer, Answer::Refused(it) if it.meaning == Meaning::Name) {
-                return Ok(answer);
+
+            let mut outcome = self.post_verified(version, writer.finish()).await?;
+            if outcome.rejection_cause() == Some(Meaning::Note) {
+                outcome = self.repeat_bare(samples).await?;
+            }
+
+            // Such a rejection has switched the link to plain names.
+            let should_retry = !used_plain_names && outcome.rejection_cause() == Some(Meaning::Name);
+            if !should_retry {
+                return Ok(outcome);
             }
         }
     }
@@ -128,19 +143,24 @@ impl Client {
     /// Checks whether an exemplar or metadata error masks an error about `samples`. Resends the last sample of each
     /// series without exemplars or metadata. The database accepts it again if it has stored it.
     async fn repeat_bare(&mut self, samples: &[&Sample]) -> Result<Answer, WriteError> {
-        let mut series = HashSet::new();
+        let mut seen_series = HashSet::new();
         let mut writer = Writer::new(&self.sender, self.version(), self.has_plain_names());
-        for sample in samples.iter().rev().filter(|it| it.kind != Kind::Note && series.insert(it.series)) {
-            writer.add_bare(&sample.entry)?;
+        for sample in samples.iter().rev().filter(|sample| sample.is_data_point()) {
+            if seen_series.insert(sample.series) {
+                writer.add_bare(&sample.entry)?;
+            }
         }
-        if series.is_empty() {
+        if seen_series.is_empty() {
             return Ok(Answer::Taken);
         }
+
         // The database may have stored the samples even if this request fails.
-        let had_lost_answer = std::mem::replace(&mut self.has_lost_answer, true);
-        let answer = self.post_verified(self.version(), writer.finish()).await?;
-        self.has_lost_answer = had_lost_answer;
-        Ok(answer)
+        let had_lost_response = self.has_lost_answer;
+        self.has_lost_answer = true;
+        let outcome = self.post_verified(self.version(), writer.finish()).await?;
+        self.has_lost_answer = had_lost_response;
+
+        Ok(outcome)
     }
 
     /// Checks whether the database stored a request whose response was lost. If it did, it accepts the last sample of
@@ -148,22 +168,32 @@ impl Client {
     /// because the database may have received some batches earlier.
     pub(super) async fn was_taken(&mut self, request: &[&Sample]) -> Result<bool, WriteError> {
         let mut by_series = BTreeMap::<_, Vec<&Sample>>::new();
-        for sample in request.iter().filter(|it| it.kind != Kind::Note) {
+        for sample in request.iter().filter(|sample| sample.is_data_point()) {
             by_series.entry(sample.series).or_default().push(sample);
         }
-        let last = Vec::from_iter(by_series.values_mut().filter_map(Vec::pop));
-        let witnesses = witnesses(by_series.values(), &self.memory.lock().resumed);
+
+        let mut last_samples = Vec::new();
+        for samples in by_series.values_mut() {
+            if let Some(sample) = samples.pop() {
+                last_samples.push(sample);
+            }
+        }
+
         // If no series has earlier samples, the database simply accepts the request again.
+        let witnesses = witnesses(by_series.values(), &self.memory.lock().resumed);
         if witnesses.is_empty() {
             return Ok(false);
         }
+
         for witness in witnesses {
-            let answer = self.write(&[witness]).await?;
-            if !matches!(answer, Answer::Refused(it) if it.meaning.fault() == SampleFault::OutOfOrder) {
+            let outcome = self.write(&[witness]).await?;
+            if outcome.rejection_cause() != Some(Meaning::Sample(SampleFault::OutOfOrder)) {
                 return Ok(false);
             }
         }
-        Ok(self.write(&last).await? == Answer::Taken)
+
+        let outcome = self.write(&last_samples).await?;
+        Ok(outcome == Answer::Taken)
     }
 
     /// Sends `body`, and returns success only if the response came from the database.
@@ -172,44 +202,54 @@ impl Client {
     /// repeated between probes. The probe count varies so that a round-robin load balancer cannot hide the page from
     /// every probe.
     async fn post_verified(&mut self, version: Version, body: Bytes) -> Result<Answer, WriteError> {
-        let mut unfamiliar = None;
+        let mut previous_signature = None;
+
         for attempt in 0..ATTEMPTS {
-            let answer = self.post(version, body.clone()).await?;
-            let Some(signature) = self.success else { return Ok(answer) };
+            let outcome = self.post(version, body.clone()).await?;
+            let Some(signature) = self.success else { return Ok(outcome) };
+
             let responder = self.memory.lock().successes.responder(signature);
-            if responder == Responder::Database {
-                return Ok(answer);
+            match responder {
+                Responder::Database => return Ok(outcome),
+                Responder::MaintenancePage => continue,
+                Responder::Plausible | Responder::Unknown => {}
             }
-            if responder == Responder::MaintenancePage {
-                continue;
-            }
+
             // The database may have the samples, and would then reject the repeat as out of order.
             self.has_lost_answer = true;
             self.probe(signature.probes() + attempt).await?;
-            if responder == Responder::Plausible || unfamiliar.replace(signature) == Some(signature) {
+
+            if responder == Responder::Plausible || previous_signature == Some(signature) {
                 self.memory.lock().successes.trust(signature);
-                return Ok(answer);
+                return Ok(outcome);
             }
+            previous_signature = Some(signature);
         }
+
         Err(WriteError::TakesAnything)
     }
 
-    /// Checks this many `times` that the server rejects a body that is not remote write.
-    pub(super) async fn probe(&mut self, times: usize) -> Result<(), WriteError> {
-        for _ in 0..times {
-            if self.takes(NO_REQUEST).await? {
-                self.success.into_iter().for_each(|it| self.memory.lock().successes.distrust(it));
+    /// Checks with this many probes that the server rejects a body that is not remote write.
+    pub(super) async fn probe(&mut self, probe_count: usize) -> Result<(), WriteError> {
+        for _ in 0..probe_count {
+            let is_accepted = self.takes(NO_REQUEST).await?;
+            if is_accepted {
+                if let Some(signature) = self.success {
+                    self.memory.lock().successes.distrust(signature);
+                }
                 return Err(WriteError::TakesAnything);
             }
         }
+
         Ok(())
     }
 
     /// Whether the server accepts `body`. A rejection for any reason other than content or tenant is an error.
     pub(super) async fn takes(&mut self, body: Bytes) -> Result<bool, WriteError> {
         match self.post(Version::One, body).await {
-            Err(error) if error.has_status(&[400, 415, 422]) => Ok(false),
-            answer => Ok(answer? == Answer::Taken),
+            Ok(outcome) => Ok(outcome == Answer::Taken),
+            Err(error) if error.has_status(INVALID_BODY_STATUSES) => Ok(false),
+            Err(error) => Err(error),
         }
     }
 
@@ -218,40 +258,54 @@ impl Client {
         let mut attempts = 1;
         loop {
             match self.post_once(version, body.clone()).await {
-                Err(error) if error.is_worth_repeating() && attempts < ATTEMPTS => attempts += 1,
-                answer => return answer,
+                Err(error) if error.is_worth_repeating() && attempts < ATTEMPTS => {
+                    tracing::debug!(attempts, "retrying a failed remote write request");
+                    attempts += 1;
+                }
+                result => return result,
             }
         }
     }
 
     async fn post_once(&mut self, version: Version, body: Bytes) -> Result<Answer, WriteError> {
-        let (content_type, number) = match version {
+        let (content_type, version_header) = match version {
             Version::One => ("application/x-protobuf", "0.1.0"),
             Version::Two => ("application/x-protobuf;proto=io.prometheus.write.v2.Request", "2.0.0"),
         };
         let request = self
             .request(&self.upstream.url.path, content_type)
-            .header("X-Prometheus-Remote-Write-Version", number);
+            .header("X-Prometheus-Remote-Write-Version", version_header);
         let response = self.exchange(request, body, ANSWER_WITHIN).await?;
+
         self.memory.lock().ahead_ms = answer::ahead_ms(&response);
-        self.success = response.status().is_success().then(|| Signature::of(&response));
-        let answer = answer::read(&response, version);
-        match &answer {
-            Ok(Answer::Refused(refusal)) => {
-                self.memory.lock().keeps_good |= refusal.keeps_good && version == Version::One;
-                if refusal.meaning == Meaning::Name {
+        self.success = if response.status().is_success() { Some(Signature::of(&response)) } else { None };
+
+        let result = answer::read(&response, version);
+        self.adapt_to_response(&result, version);
+        result
+    }
+
+    /// Records what a response shows about the database's capabilities and load.
+    fn adapt_to_response(&self, result: &Result<Answer, WriteError>, version: Version) {
+        match result {
+            Ok(Answer::Refused(rejection)) => {
+                if rejection.keeps_good && version == Version::One {
+                    self.memory.lock().keeps_good = true;
+                }
+                if rejection.meaning == Meaning::Name {
                     self.memory.use_plain_names();
                 }
             }
-            Err(WriteError::Rejected(Rejection { status, retry_after, .. }))
-                if (retry_after.is_some() || matches!(status.as_u16(), 429 | 503))
-                    && !self.is_tenant_refused() =>
-            {
-                self.memory.slow_down(*retry_after);
+            Err(WriteError::Rejected(Rejection { status, retry_after, .. })) => {
+                // The backoff applies to the whole link, so a rejected tenant must not trigger it.
+                let is_throttled = retry_after.is_some() || THROTTLING_STATUSES.contains(&status.as_u16());
+                if is_throttled && !self.is_tenant_refused() {
+                    tracing::debug!(status = status.as_u16(), "the database is throttling; slowing down");
+                    self.memory.slow_down(*retry_after);
+                }
             }
             _ => {}
         }
-        answer
     }
 
     /// Sends a remote read request, with retries. Returns the body of a successful response.
@@ -260,19 +314,25 @@ impl Client {
             let request = self
                 .request(&self.endpoint(READ)?, "application/x-protobuf")
                 .header("X-Prometheus-Remote-Read-Version", "0.1.0");
-            match self.exchange(request, body.clone(), READ_WITHIN).await {
+
+            let should_retry = match self.exchange(request, body.clone(), READ_WITHIN).await {
                 Ok(response) if response.status().is_success() => return Some(response.into_body()),
-                Ok(response) if response.status().is_server_error() => {}
-                Err(WriteError::Http(_)) => {}
-                _ => break,
+                Ok(response) => response.status().is_server_error(),
+                Err(error) => matches!(error, WriteError::Http(_)),
+            };
+            if !should_retry {
+                break;
             }
         }
+
         None
     }
 
     /// The path of another Prometheus endpoint under the same prefix. `None` if the write path is not that of Prometheus.
     pub(super) fn endpoint(&self, path: &str) -> Option<String> {
-        Some(format!("{}{path}", self.upstream.url.path.split('?').next()?.strip_suffix(WRITE)?))
+        let write_path = self.upstream.url.path.split('?').next()?;
+        let prefix = write_path.strip_suffix(WRITE)?;
+        Some(format!("{prefix}{path}"))
     }
 
     /// Starts a POST request for the sender's tenant.
@@ -280,22 +340,29 @@ impl Client {
         let mut request = Request::post(path)
             .header(header::CONTENT_TYPE, content_type)
             .header(header::CONTENT_ENCODING, "snappy");
+
         for (name, tenant) in TENANT_HEADERS.into_iter().zip(&self.sender.tenant) {
+            if tenant.is_empty() {
+                continue;
+            }
+
             // Headers in the topology take precedence.
-            if !tenant.is_empty()
-                && !self.upstream.headers.iter().any(|(own, _)| own.eq_ignore_ascii_case(name))
-            {
+            let is_configured =
+                self.upstream.headers.iter().any(|(header, _)| header.eq_ignore_ascii_case(name));
+            if !is_configured {
                 request = request.header(name, &tenant[..]);
             }
         }
+
         request
     }
 
+    /// Sends one HTTP request with the link's headers, and records whether its response was lost.
     pub(super) async fn exchange(
         &mut self,
         mut request: Builder,
         body: Bytes,
-        limit: Duration,
+        base_timeout: Duration,
     ) -> Result<Response<Bytes>, WriteError> {
         request = request.header(header::USER_AGENT, concat!("packetboat/", env!("CARGO_PKG_VERSION")));
         for (name, value) in &self.upstream.headers {
@@ -304,48 +371,71 @@ impl Client {
         if let Some(authorization) = &self.authorization {
             request = request.header(header::AUTHORIZATION, authorization);
         }
-        let limit = limit + Duration::from_secs(body.len() as u64 / SLOWEST_BYTES_PER_SECOND);
+
+        let transfer_time = Duration::from_secs(body.len() as u64 / SLOWEST_BYTES_PER_SECOND);
+        let timeout = base_timeout + transfer_time;
         let request = request.body(body)?;
+
         self.memory.turn().await;
-        let response = self.connections.exchange(request, limit, self.progress.clone()).await;
-        self.has_lost_answer |= match &response {
-            // These statuses mean that a proxy got no response from its backend.
-            Ok(response) => matches!(response.status().as_u16(), 502 | 504),
-            Err(error) => matches!(
-                error,
-                WriteError::Silent | WriteError::Http(HttpError::Broken(_) | HttpError::Body(_))
-            ),
+        let result = self.connections.exchange(request, timeout, self.progress.clone()).await;
+
+        let is_response_lost = match &result {
+            Ok(response) => GATEWAY_ERROR_STATUSES.contains(&response.status().as_u16()),
+            Err(WriteError::Silent | WriteError::Http(HttpError::Broken(_) | HttpError::Body(_))) => true,
+            Err(_) => false,
         };
-        response
+        if is_response_lost {
+            self.has_lost_answer = true;
+        }
+
+        result
     }
 }
 
 /// Chooses witnesses from the samples of each series, in the order in which to send them.
 ///
 /// The database stores the first witness that it does not have, and would then reject the earlier samples of that series
-/// for ever. The oldest samples therefore go first. Unless a series has `resumed`, the database may have only
+/// for ever. The oldest samples therefore go first. Unless a series is in `resumed_series`, the database may have only
 /// the first batches of the request, so its witnesses advance one batch at a time. Returns none if too many series are
 /// needed.
 fn witnesses<'a>(
     series: impl Iterator<Item = &'a Vec<&'a Sample>>,
-    resumed: &foldhash::HashSet<u64>,
+    resumed_series: &foldhash::HashSet<u64>,
 ) -> Vec<&'a Sample> {
-    let (mut oldest, mut steps, mut newest) = (Vec::new(), Vec::new(), Vec::new());
-    let mut batches = HashSet::new();
+    let mut oldest_samples = Vec::new();
+    let mut per_batch_samples = Vec::new();
+    let mut newest_samples = Vec::new();
+    let mut covered_batches = HashSet::new();
+
     for samples in series.filter(|samples| !samples.is_empty()) {
-        let of_new_batches = Vec::from_iter(samples.iter().copied().filter(|it| batches.insert(it.batch)));
-        if oldest.len() < WITNESSES_MIN || !of_new_batches.is_empty() {
-            oldest.push(samples[0]);
-            newest.push(samples[samples.len() - 1]);
+        let mut new_batch_samples = Vec::new();
+        for &sample in samples {
+            if covered_batches.insert(sample.batch) {
+                new_batch_samples.push(sample);
+            }
         }
-        if !resumed.contains(&samples[0].series) {
-            steps.extend(of_new_batches);
+
+        if oldest_samples.len() < WITNESSES_MIN || !new_batch_samples.is_empty() {
+            oldest_samples.push(samples[0]);
+            newest_samples.push(samples[samples.len() - 1]);
+        }
+        if !resumed_series.contains(&samples[0].series) {
+            per_batch_samples.extend(new_batch_samples);
         }
     }
-    if oldest.len() > WITNESSES_MAX {
+
+    if oldest_samples.len() > WITNESSES_MAX {
         return Vec::new();
     }
-    steps.sort_by_key(|it| it.order());
-    let mut chosen = HashSet::new();
-    oldest.into_iter().chain(steps).chain(newest).filter(|it| chosen.insert(it.id)).collect()
+    per_batch_samples.sort_by_key(|sample| sample.order());
+
+    // A sample may be in several of the lists.
+    let mut seen_ids = HashSet::new();
+    let mut witnesses = Vec::new();
+    for sample in oldest_samples.into_iter().chain(per_batch_samples).chain(newest_samples) {
+        if seen_ids.insert(sample.id) {
+            witnesses.push(sample);
+        }
+    }
+    witnesses
 }

@@ -19,13 +19,13 @@ use crate::tls::TlsOnce;
 const IDLE_MAX: Duration = Duration::from_secs(30);
 const ANSWER_BYTES_MAX: usize = 4 * 1024 * 1024;
 
-/// The way to a database. Simulations implement it without a network.
+/// The HTTP transport to a database. Simulations implement it without a network.
 pub trait Exchange: Send + Sync {
-    /// Sends `request`, and waits for the response until there has been no traffic for `limit`.
+    /// Sends `request`, and waits for the response until there has been no traffic for `timeout`.
     fn exchange(
         &self,
         request: Request<Bytes>,
-        limit: Duration,
+        timeout: Duration,
         progress: Progress,
     ) -> BoxFuture<'_, Result<Response<Bytes>, WriteError>>;
 }
@@ -34,19 +34,33 @@ pub trait Exchange: Send + Sync {
 pub(super) struct Connections {
     upstream: PrometheusUpstream,
     memory: LinkMemory,
-    /// Idle connections, each with the time of its last response.
-    idle: Mutex<Vec<(HttpConnection, PathWatch, Instant)>>,
+    idle: Mutex<Vec<IdleConnection>>,
+}
+
+struct IdleConnection {
+    connection: HttpConnection,
+    path: PathWatch,
+    last_response_at: Instant,
 }
 
 impl Connections {
-    pub(super) fn new(upstream: &PrometheusUpstream, memory: &LinkMemory) -> Self {
-        Self { upstream: upstream.clone(), memory: memory.clone(), idle: Mutex::default() }
+    pub(super) fn new(upstream: &PrometheusUpstream, database: &LinkMemory) -> Self {
+        Self { upstream: upstream.clone(), memory: database.clone(), idle: Mutex::default() }
+    }
+
+    /// Removes and returns the most recently used connection that is still usable.
+    fn take_idle_connection(&self) -> Option<IdleConnection> {
+        let mut connections = self.idle.lock();
+        connections
+            .retain_mut(|entry| entry.last_response_at.elapsed() < IDLE_MAX && entry.connection.is_open());
+        connections.pop()
     }
 
     async fn open(&self) -> Result<(HttpConnection, PathWatch), HttpError> {
         let PrometheusUpstream { url, proxy, tls, .. } = &self.upstream;
         let tls = TlsOnce::new(tls.clone());
-        let tls = url.is_tls.then_some(&tls);
+        let tls = if url.is_tls { Some(&tls) } else { None };
+
         let (connection, path) =
             HttpConnection::open(&url.endpoint, proxy.as_deref(), tls, CONNECT_TIMEOUT).await?;
         self.memory.lock().address = Some(path.address);
@@ -58,25 +72,29 @@ impl Exchange for Connections {
     fn exchange(
         &self,
         request: Request<Bytes>,
-        limit: Duration,
+        timeout: Duration,
         progress: Progress,
     ) -> BoxFuture<'_, Result<Response<Bytes>, WriteError>> {
         Box::pin(async move {
-            self.idle.lock().retain_mut(|(it, _, at)| at.elapsed() < IDLE_MAX && it.is_open());
-            let idle = self.idle.lock().pop();
-            let (mut connection, mut path) = match idle {
-                Some((connection, path, _)) => (connection, path),
+            let (mut connection, mut path) = match self.take_idle_connection() {
+                Some(IdleConnection { connection, path, .. }) => (connection, path),
                 None => self.open().await?,
             };
             path.progress = progress;
-            let response = path.wait_for(limit, connection.exchange(request, ANSWER_BYTES_MAX)).await;
-            match response {
-                Some(Ok(_)) => self.idle.lock().push((connection, path, Instant::now())),
+
+            let result = match path.wait_for(timeout, connection.exchange(request, ANSWER_BYTES_MAX)).await {
+                Some(result) => result.map_err(WriteError::from),
+                None => Err(WriteError::Silent),
+            };
+
+            if result.is_ok() {
+                self.idle.lock().push(IdleConnection { connection, path, last_response_at: Instant::now() });
+            } else {
                 // The connection is discarded, so that a partial response cannot be attributed to another request. The
                 // idle connections may be dead, too.
-                _ => self.idle.lock().clear(),
+                self.idle.lock().clear();
             }
-            Ok(response.ok_or(WriteError::Silent)??)
+            result
         })
     }
 }

@@ -15,6 +15,8 @@ use crate::sink::SinkEnd;
 pub(super) const ANSWER_WITHIN: Duration = Duration::from_secs(30);
 /// Under this path, VictoriaMetrics responds to remote write with success but stores nothing.
 pub(super) const IMPORT_PATH: &str = "/api/v1/import";
+/// The statuses that one misconfigured backend of a load balancer may return while the others work.
+const MISCONFIGURED_BACKEND_STATUSES: &[u16] = &[403, 404];
 
 /// Why a write to the database failed.
 #[derive(Debug, thiserror::Error)]
@@ -65,13 +67,15 @@ pub enum WriteError {
 impl WriteError {
     /// Whether the database responded with one of these `statuses`.
     pub(super) fn has_status(&self, statuses: &[u16]) -> bool {
-        matches!(self, Self::Rejected(it) if statuses.contains(&it.status.as_u16()))
+        matches!(self, Self::Rejected(rejection) if statuses.contains(&rejection.status.as_u16()))
     }
 
     /// Whether a sample could have caused this error, although the database or the network is more likely.
     pub(super) fn may_be_of_request(&self) -> bool {
         match self {
-            Self::Rejected(it) => it.status.is_server_error() || it.status == 429,
+            Self::Rejected(Rejection { status, .. }) => {
+                status.is_server_error() || *status == StatusCode::TOO_MANY_REQUESTS
+            }
             Self::Http(error) => matches!(error, HttpError::Broken(_) | HttpError::Body(_)),
             _ => false,
         }
@@ -79,8 +83,11 @@ impl WriteError {
 
     /// Whether an immediate retry may succeed on another load balancer backend.
     pub(super) fn is_worth_repeating(&self) -> bool {
-        let wants_pause = matches!(self, Self::Rejected(it) if it.retry_after.is_some());
-        !wants_pause && (self.may_be_of_request() || self.has_status(&[403, 404]))
+        if let Self::Rejected(Rejection { retry_after: Some(_), .. }) = self {
+            return false;
+        }
+
+        self.may_be_of_request() || self.has_status(MISCONFIGURED_BACKEND_STATUSES)
     }
 }
 
@@ -89,7 +96,7 @@ impl Fault for WriteError {
         match self {
             Self::Passcode(_) => FaultKind::Credentials.into(),
             Self::Http(error) => error.fault(),
-            Self::Rejected(answer) => FaultKind::Database(answer.status.as_u16()).into(),
+            Self::Rejected(rejection) => FaultKind::Database(rejection.status.as_u16()).into(),
             Self::DamagedLog(_) => FaultKind::Database(500).into(),
             Self::ImportPath => FaultKind::WrongPath.into(),
             _ => LinkFault::default(),

@@ -13,13 +13,15 @@ use super::SampleFault::{self, Duplicate, OutOfOrder, TooOld};
 use super::client::Client;
 use super::waiting::{AHEAD_MAX_MS, Sample};
 use crate::clock::Clock;
+use crate::remote_write::compress;
 use crate::remote_write::protobuf::Fields;
 use crate::remote_write::read::{AbsentLabels, Query, Stored};
-use crate::remote_write::{Kind, compress};
 
 /// The number of series in the first request, and in each later one. The first shows whether more are worthwhile.
 const FIRST_SERIES: usize = 16;
 const SERIES_MAX: usize = 2000;
+/// The first request contains this many of the oldest series. The others are chosen at random.
+const OLDEST_SERIES_IN_FIRST_REQUEST: usize = FIRST_SERIES / 2;
 /// Later requests are sized for a decompressed response of about this size. A much larger one is an error.
 const RESPONSE_BYTES: usize = 2 << 20;
 const RESPONSE_BYTES_MAX: usize = 32 << 20;
@@ -40,37 +42,50 @@ pub(super) enum Finding {
 /// The findings by sample id. The database lacks the other samples, and may still accept them.
 pub(super) type Findings = HashMap<usize, Finding>;
 
-/// Whether a lookup can explain a rejection with this `fault`.
-pub(super) fn explains(fault: SampleFault) -> bool {
-    matches!(fault, OutOfOrder | Duplicate | TooOld)
+/// Whether a lookup can explain a rejection with this `error`.
+pub(super) fn explains(error: SampleFault) -> bool {
+    matches!(error, OutOfOrder | Duplicate | TooOld)
 }
 
-/// Looks up the samples of a request that was rejected with `fault`. They must be in timestamp order. Returns `None` if
+/// Looks up the samples of a request that was rejected with `error`. They must be in timestamp order. Returns `None` if
 /// the database cannot be read.
-pub(super) async fn look_up(client: &Client, samples: &[&Sample], fault: SampleFault) -> Option<Findings> {
-    client.memory.lock().readable_at.filter(|at| *at <= Instant::now())?;
-    let mut lookup =
-        Lookup { client: client.clone(), fault, absent: AbsentLabels::new(), findings: Findings::default() };
+pub(super) async fn look_up(client: &Client, samples: &[&Sample], error: SampleFault) -> Option<Findings> {
+    let readable_at = client.memory.lock().readable_at?;
+    if Instant::now() < readable_at {
+        return None;
+    }
+
+    let mut lookup = Lookup {
+        client: client.clone(),
+        fault: error,
+        absent: AbsentLabels::new(),
+        findings: Findings::default(),
+    };
     if lookup.run(by_series(samples)).await.is_none() {
+        tracing::debug!("remote read failed; pausing lookups of rejected samples");
         client.memory.lock().readable_at = Some(Instant::now() + RETRY_AFTER);
         return None;
     }
+
     Some(lookup.findings)
 }
 
 /// Groups samples by series. The first request gets some of the oldest series, and some that differ on each retry.
 fn by_series<'a>(samples: &[&'a Sample]) -> Vec<Vec<&'a Sample>> {
-    let mut series = HashMap::<_, Vec<_>>::default();
-    samples
-        .iter()
-        .filter(|it| it.kind != Kind::Note)
-        .for_each(|&it| series.entry(it.series).or_default().push(it));
-    let mut series = Vec::from_iter(series.into_values());
-    series.sort_unstable_by_key(|it| (it[0].time_ms, it[0].id));
-    fastrand::shuffle(series.get_mut(FIRST_SERIES / 2..).unwrap_or_default());
-    series
+    let mut samples_by_series = HashMap::<_, Vec<_>>::default();
+    for &sample in samples.iter().filter(|sample| sample.is_data_point()) {
+        samples_by_series.entry(sample.series).or_default().push(sample);
+    }
+
+    let mut groups: Vec<_> = samples_by_series.into_values().collect();
+    groups.sort_unstable_by_key(|group| (group[0].time_ms, group[0].id));
+    if let Some(newer_groups) = groups.get_mut(OLDEST_SERIES_IN_FIRST_REQUEST..) {
+        fastrand::shuffle(newer_groups);
+    }
+    groups
 }
 
+/// The remote read requests that explain one rejection.
 struct Lookup {
     client: Client,
     fault: SampleFault,
@@ -79,63 +94,89 @@ struct Lookup {
 }
 
 impl Lookup {
+    /// Looks up the samples of each series. Returns `None` if a request fails.
     async fn run(&mut self, mut series: Vec<Vec<&Sample>>) -> Option<()> {
         self.read_all(&series, LOOK_AHEAD_MS).await?;
+        if self.fault != OutOfOrder {
+            return Some(());
+        }
+
+        // For a recent sample, the first query has already covered every timestamp that the database accepts.
         let recent_ms = Clock::system().now_ms() + AHEAD_MAX_MS - LOOK_AHEAD_MS;
-        let is_unexplained = |it: &&Sample| it.time_ms < recent_ms && !self.findings.contains_key(&it.id);
-        series.retain(|own| self.fault == OutOfOrder && own.last().is_some_and(is_unexplained));
+        series.retain(|samples| {
+            let Some(last_sample) = samples.last() else { return false };
+            last_sample.time_ms < recent_ms && !self.findings.contains_key(&last_sample.id)
+        });
         self.read_all(&series, i64::MAX).await
     }
 
-    async fn read_all(&mut self, mut series: &[Vec<&Sample>], ahead_ms: i64) -> Option<()> {
-        let mut count = FIRST_SERIES;
-        while let Some(some @ [_, ..]) = series.split_off(..count.min(series.len())) {
-            let absent = self.absent.len();
-            let bytes = self.read(some, ahead_ms).await?;
-            if self.absent.len() > absent {
-                self.read(some, ahead_ms).await?;
+    async fn read_all(&mut self, mut series: &[Vec<&Sample>], look_ahead_ms: i64) -> Option<()> {
+        let mut chunk_len = FIRST_SERIES;
+        while !series.is_empty() {
+            let (chunk, remainder) = series.split_at(chunk_len.min(series.len()));
+            series = remainder;
+
+            // Repeat the request if its response shows more labels that the queries must exclude.
+            let absent_label_count = self.absent.len();
+            let response_bytes = self.read(chunk, look_ahead_ms).await?;
+            if self.absent.len() > absent_label_count {
+                self.read(chunk, look_ahead_ms).await?;
             }
+
             // Samples that are too old are rarely repeats, and there may be hours of them.
             if self.fault == TooOld && self.findings.is_empty() {
                 break;
             }
-            count = (some.len() * RESPONSE_BYTES / bytes.max(1)).clamp(1, SERIES_MAX);
+
+            let series_per_response = chunk.len() * RESPONSE_BYTES / response_bytes.max(1);
+            chunk_len = series_per_response.clamp(1, SERIES_MAX);
         }
+
         Some(())
     }
 
     /// Sends one request, and returns the size of the response.
-    async fn read(&mut self, series: &[Vec<&Sample>], ahead_ms: i64) -> Option<usize> {
+    async fn read(&mut self, series: &[Vec<&Sample>], look_ahead_ms: i64) -> Option<usize> {
         let has_plain_names = self.client.has_plain_names();
-        let query = |own: &Vec<&Sample>| {
-            Query::new(
-                &own[0].entry,
-                has_plain_names,
-                own[0].time_ms..=own.last()?.time_ms.saturating_add(ahead_ms),
-            )
-            .ok()
-        };
-        let queries: Vec<Query> = series.iter().map(query).collect::<Option<_>>()?;
+        let mut queries = Vec::new();
         let mut request = Vec::new();
-        queries.iter().for_each(|query| query.write(&self.absent, &mut request));
-        let body = self.client.read(compress(&request)).await?;
-        snap::raw::decompress_len(&body).ok().filter(|bytes| *bytes <= RESPONSE_BYTES_MAX)?;
-        let response = snap::raw::Decoder::new().decompress_vec(&body).ok()?;
-        let (mut results, mut doubtful) = (Fields(&response), AbsentLabels::new());
-        for (query, samples) in queries.iter().zip(series) {
-            let stored = query.read(&mut results, &self.absent, &mut doubtful).ok()?;
-            self.findings
-                .extend(samples.iter().filter_map(|it| Some((it.id, finding(it, &stored, self.fault)?))));
+        for samples in series {
+            let start_ms = samples[0].time_ms;
+            let end_ms = samples.last()?.time_ms.saturating_add(look_ahead_ms);
+            let query = Query::new(&samples[0].entry, has_plain_names, start_ms..=end_ms).ok()?;
+            query.write(&self.absent, &mut request);
+            queries.push(query);
         }
-        self.absent.append(&mut doubtful);
+
+        let body = self.client.read(compress(&request)).await?;
+        if snap::raw::decompress_len(&body).ok()? > RESPONSE_BYTES_MAX {
+            return None;
+        }
+        let response = snap::raw::Decoder::new().decompress_vec(&body).ok()?;
+
+        let mut results = Fields(&response);
+        let mut extra_labels = AbsentLabels::new();
+        for (query, samples) in queries.iter().zip(series) {
+            let stored_series = query.read(&mut results, &self.absent, &mut extra_labels).ok()?;
+            for sample in samples {
+                if let Some(finding) = finding(sample, &stored_series, self.fault) {
+                    self.findings.insert(sample.id, finding);
+                }
+            }
+        }
+        self.absent.append(&mut extra_labels);
+
         Some(response.len())
     }
 }
 
-fn finding(sample: &Sample, stored: &Stored<'_>, fault: SampleFault) -> Option<Finding> {
-    let latest_ms = stored.latest_ms()?;
-    match fault {
-        _ if stored.contains(&sample.entry) => Some(Finding::Stored),
+fn finding(sample: &Sample, stored_series: &Stored<'_>, error: SampleFault) -> Option<Finding> {
+    let latest_ms = stored_series.latest_ms()?;
+    if stored_series.contains(&sample.entry) {
+        return Some(Finding::Stored);
+    }
+
+    match error {
         OutOfOrder | Duplicate if sample.time_ms == latest_ms => Some(Finding::Blocked(Duplicate)),
         // Only this error shows that the database has no out-of-order window.
         OutOfOrder if sample.time_ms < latest_ms => Some(Finding::Blocked(OutOfOrder)),

@@ -24,6 +24,26 @@ pub(super) enum Meaning {
 
 use Meaning::{AllTooOld, Name, Note, Sample};
 
+/// What an error response says about the samples of a request.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct ClassifiedRejection {
+    pub(super) cause: Meaning,
+    /// Whether this database stores the other samples in the request.
+    pub(super) is_partial_write: bool,
+}
+
+impl ClassifiedRejection {
+    /// The database has rejected the whole request.
+    pub(super) fn total(cause: Meaning) -> Self {
+        Self { cause, is_partial_write: false }
+    }
+
+    /// The database has stored the valid samples.
+    pub(super) fn partial(cause: Meaning) -> Self {
+        Self { cause, is_partial_write: true }
+    }
+}
+
 /// Prefixes of the Mimir error ids that concern individual samples. The ids appear as `(err-mimir-ID)` and are stable.
 const MIMIR: [(&str, Meaning); 22] = [
     ("sample-out-of-order", Sample(OutOfOrder)),
@@ -84,41 +104,38 @@ const CORTEX: [(&str, Meaning); 14] = [
 ];
 
 impl Meaning {
-    /// Classifies an error response. Also returns whether this database stores the other samples in the request.
-    /// Returns `None` if the response is not about individual samples.
-    pub(super) fn of(status: StatusCode, text: &str) -> Option<(Self, bool)> {
-        let begins = |table, text: &str| find(table, |known| text.starts_with(known));
-        let own = of_ingester(text);
-        let miscounts = text.contains(": histogram's observation count should ").then_some(Sample(Unknown));
-        let (meaning, keeps_good) = match status.as_u16() {
-            413 => return Some((Sample(TooLarge), false)),
-            401 if text == "no org id" => return Some((Sample(NoTenant), false)),
-            // Thanos joins several Prometheus errors and never quotes a metric. Older versions report only "conflict".
-            409 => {
-                let conflict = text.contains("conflict").then_some(Sample(OutOfOrder));
-                (find(&PROMETHEUS, |known| text.contains(known)).or(conflict)?, true)
+    /// Classifies an error response. Returns `None` if the response is not about individual samples.
+    pub(super) fn of(status: StatusCode, text: &str) -> Option<ClassifiedRejection> {
+        let rejection = match status {
+            StatusCode::PAYLOAD_TOO_LARGE => return Some(ClassifiedRejection::total(Sample(TooLarge))),
+            StatusCode::UNAUTHORIZED if text == "no org id" => {
+                return Some(ClassifiedRejection::total(Sample(NoTenant)));
             }
-            _ => match begins(&PROMETHEUS, text).or(miscounts.filter(|_| !text.contains("err-mimir"))) {
-                Some(meaning) => (meaning, false),
-                None => {
-                    (mimir(text).or_else(|| begins(&CORTEX, own)).or_else(|| begins(&PROMETHEUS, own))?, true)
-                }
-            },
+            StatusCode::CONFLICT => ClassifiedRejection::partial(classify_thanos_error(text)?),
+            _ => classify_error_text(text)?,
         };
-        let fits = match status.as_u16() {
+
+        if !rejection.cause.is_consistent_with(status) {
+            return None;
+        }
+        Some(rejection)
+    }
+
+    /// Whether any database reports this cause with `status`.
+    fn is_consistent_with(self, status: StatusCode) -> bool {
+        match status.as_u16() {
             400 | 409 | 422 => true,
             // Prometheus 2 with an `out_of_order_time_window`, and Prometheus before 3.7 for histograms.
-            500 => matches!(meaning, Sample(TooOld | Histograms | Unknown)),
+            500 => matches!(self, Sample(TooOld | Histograms | Unknown)),
             // Mimir can be configured to respond with 529 instead of 429.
-            429 | 529 => meaning == Sample(SeriesLimit),
+            429 | 529 => self == Sample(SeriesLimit),
             _ => false,
-        };
-        fits.then_some((meaning, keeps_good))
+        }
     }
 
     pub(super) fn fault(self) -> SampleFault {
         match self {
-            Sample(fault) => fault,
+            Sample(error) => error,
             AllTooOld => TooOld,
             Name => Labels,
             Note => Unknown,
@@ -130,37 +147,78 @@ impl Meaning {
 pub(super) fn names_no_sample(text: &str) -> bool {
     ["out of order exemplar", "parsing exemplar", "TimeSeries must contain at least one sample"]
         .iter()
-        .any(|known| text.starts_with(known))
+        .any(|prefix| text.starts_with(prefix))
 }
 
-fn find(texts: &[(&str, Meaning)], fits: impl Fn(&str) -> bool) -> Option<Meaning> {
-    texts.iter().find(|(known, _)| fits(known)).map(|(_, meaning)| *meaning)
+/// Returns the cause for the first prefix in `table` with which `text` starts.
+fn find(table: &[(&str, Meaning)], text: &str) -> Option<Meaning> {
+    table.iter().find(|(prefix, _)| text.starts_with(prefix)).map(|(_, cause)| *cause)
+}
+
+/// Classifies an error from Prometheus, Mimir or Cortex.
+fn classify_error_text(text: &str) -> Option<ClassifiedRejection> {
+    if let Some(cause) = find(&PROMETHEUS, text) {
+        return Some(ClassifiedRejection::total(cause));
+    }
+
+    // This Prometheus error has no fixed prefix.
+    if text.contains(": histogram's observation count should ") && !text.contains("err-mimir") {
+        return Some(ClassifiedRejection::total(Sample(Unknown)));
+    }
+
+    if let Some(cause) = mimir(text) {
+        return Some(ClassifiedRejection::partial(cause));
+    }
+
+    let cortex_text = of_ingester(text);
+    let cause = find(&CORTEX, cortex_text).or_else(|| find(&PROMETHEUS, cortex_text))?;
+    Some(ClassifiedRejection::partial(cause))
+}
+
+/// Thanos joins several Prometheus errors and never quotes a metric. Older versions report only "conflict".
+fn classify_thanos_error(text: &str) -> Option<Meaning> {
+    match PROMETHEUS.iter().find(|(message, _)| text.contains(message)) {
+        Some((_, cause)) => Some(*cause),
+        None if text.contains("conflict") => Some(Sample(OutOfOrder)),
+        None => None,
+    }
 }
 
 /// Classifies a Mimir error by its id. Distributors quote the metric before the id, and ingesters after it.
 fn mimir(text: &str) -> Option<Meaning> {
-    const BEGIN: &str = "(err-mimir-";
-    let is_of_ingester =
-        ["send data to ingesters: ", "failed pushing to ", "user="].iter().any(|it| text.starts_with(it));
+    const ID_PREFIX: &str = "(err-mimir-";
+    const INGESTER_PREFIXES: [&str; 3] = ["send data to ingesters: ", "failed pushing to ", "user="];
+
+    let is_from_ingester = INGESTER_PREFIXES.iter().any(|prefix| text.starts_with(prefix));
+
     // This error has no id.
-    if is_of_ingester && !text.contains(BEGIN) && text.contains(": err: out of order exemplar") {
+    if is_from_ingester && !text.contains(ID_PREFIX) && text.contains(": err: out of order exemplar") {
         return Some(Note);
     }
-    let at = if is_of_ingester { text.find(BEGIN) } else { text.rfind(BEGIN) }?;
-    let (id, _) = text[at + BEGIN.len()..].split_once(')')?;
-    find(&MIMIR, |known| id.starts_with(known))
+
+    let (_, remainder) =
+        if is_from_ingester { text.split_once(ID_PREFIX)? } else { text.rsplit_once(ID_PREFIX)? };
+    let (id, _) = remainder.split_once(')')?;
+    find(&MIMIR, id)
 }
 
 /// Strips the prefix that Cortex adds to an ingester error. The prefix ends in `desc = user=TENANT: err: `.
-fn of_ingester(text: &str) -> &str {
-    const OF_DISTRIBUTOR: [&str; 2] =
+fn of_ingester(mut text: &str) -> &str {
+    const DISTRIBUTOR_PREFIXES: [&str; 2] =
         ["maxFailure (quorum) on a given", "not enough remaining instances to try"];
-    let after = |text, begins: &[&str], end| {
-        let has_more = begins.iter().any(|begin| str::starts_with(text, begin));
-        str::split_once(text, end).filter(|_| has_more).map_or(text, |(_, rest)| rest)
-    };
-    let own = after(after(text, &OF_DISTRIBUTOR, " desc = "), &["user="], ": ");
-    own.strip_prefix("err: ").unwrap_or(own)
+
+    let is_from_distributor = DISTRIBUTOR_PREFIXES.iter().any(|prefix| text.starts_with(prefix));
+    if is_from_distributor && let Some((_, description)) = text.split_once(" desc = ") {
+        text = description;
+    }
+
+    if text.starts_with("user=")
+        && let Some((_, message)) = text.split_once(": ")
+    {
+        text = message;
+    }
+
+    text.strip_prefix("err: ").unwrap_or(text)
 }
 
 #[cfg(test)]
@@ -175,7 +233,7 @@ mod tests {
         };
         let adjust =
             "To adjust the related per-tenant limit, configure -x, or contact your service administrator.";
-        let known: [(u16, &str, Meaning); 28] = [
+        let cases: [(u16, &str, Meaning); 28] = [
             // Prometheus 2.42, 2.53 and 3.5
             (400, "out of order sample", Sample(OutOfOrder)),
             (400, "out of bounds", AllTooOld),
@@ -277,18 +335,19 @@ mod tests {
             ),
             (500, "native histograms are disabled", Sample(Histograms)),
         ];
-        for (status, text, meaning) in known {
-            let found = Meaning::of(StatusCode::from_u16(status).unwrap(), text);
-            assert_eq!(found.map(|(meaning, _)| meaning), Some(meaning), "{text}");
+
+        for (status, text, cause) in cases {
+            let rejection = Meaning::of(StatusCode::from_u16(status).unwrap(), text);
+            assert_eq!(rejection.map(|rejection| rejection.cause), Some(cause), "{text}");
         }
     }
 
     #[test]
     fn unrelated_errors_are_not_attributed_to_a_sample() {
-        let rate = "the request has been rejected because the tenant exceeded the ingestion rate limit, set to 1 items/s \
+        let rate_limit_error = "the request has been rejected because the tenant exceeded the ingestion rate limit, set to 1 items/s \
                     (err-mimir-tenant-max-ingestion-rate)";
-        let unknown: [(u16, &str); 11] = [
-            (429, rate),
+        let cases: [(u16, &str); 11] = [
+            (429, rate_limit_error),
             (429, "ingestion rate limit (25000) exceeded while adding 9 samples and 0 metadata"),
             (429, "tenant is above active series limit"),
             (400, "The plain HTTP request was sent to HTTPS port"),
@@ -300,7 +359,8 @@ mod tests {
             (500, "write to WAL: no space left on device"),
             (503, "out of bounds"),
         ];
-        for (status, text) in unknown {
+
+        for (status, text) in cases {
             assert_eq!(Meaning::of(StatusCode::from_u16(status).unwrap(), text), None, "{text}");
         }
     }

@@ -50,13 +50,12 @@ pub(super) struct Known {
     /// When the next request may be sent, and the interval between requests.
     next_at: Option<Instant>,
     gap: Duration,
-    /// When the database last accepted samples, by tenant hash. `None` while it is rejecting the tenant.
-    pub(super) tenants: HashMap<u64, Option<Instant>>,
+    /// Keyed by tenant hash.
+    pub(super) tenants: HashMap<u64, TenantStatus>,
     /// Some series in which the database has accepted a sample from this process. In any other series, it may already
     /// have the first batches of a request from a process that was killed.
     pub(super) resumed: HashSet<u64>,
-    /// The sender and end time of the last unsuccessful search.
-    pub(super) fruitless: Option<(u64, Instant)>,
+    pub(super) fruitless: Option<FailedSearch>,
     /// When each failing job first failed, keyed by its first batch.
     pub(super) failing: HashMap<u64, Instant>,
     /// Series that the database rejected in isolation, with their errors.
@@ -67,6 +66,22 @@ pub(super) struct Known {
     pub(super) unanswered: Vec<(Sender, Vec<Sample>)>,
     /// Fingerprints of samples whose rejection has already been counted.
     pub(super) counted: HashSet<u64>,
+}
+
+/// How the database last responded to a tenant.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum TenantStatus {
+    /// It last accepted samples at this time.
+    AcceptedAt(Instant),
+    /// It rejects this tenant but accepts others.
+    Rejected,
+}
+
+/// A search for rejected samples that gave up after too many splits without a success.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct FailedSearch {
+    pub(super) sender_id: u64,
+    pub(super) ended_at: Instant,
 }
 
 impl LinkMemory {
@@ -81,63 +96,99 @@ impl LinkMemory {
 
     /// The maximum batch weight per request. The other half of the window buffers the next request.
     pub(super) fn request_bytes(&self) -> usize {
-        let known = self.lock();
-        (known.window.bytes() / 2).max(REQUEST_BYTES_MIN).min(known.too_large.unwrap_or(usize::MAX) / 2)
+        let state = self.lock();
+        let half_window = state.window.bytes() / 2;
+        let max_bytes = half_window.max(REQUEST_BYTES_MIN);
+
+        match state.too_large {
+            Some(rejected_bytes) => max_bytes.min(rejected_bytes / 2),
+            None => max_bytes,
+        }
     }
 
+    /// Records that a request of this size was rejected as too large.
     pub(super) fn too_large(&self, bytes: usize) {
-        let smallest = &mut self.lock().too_large;
-        *smallest = Some(bytes.max(REQUEST_BYTES_MIN).min(smallest.unwrap_or(usize::MAX)));
+        let bytes = bytes.max(REQUEST_BYTES_MIN);
+
+        let mut state = self.lock();
+        if state.too_large.is_none_or(|min_bytes| bytes < min_bytes) {
+            state.too_large = Some(bytes);
+        }
     }
 
     /// Completes once the next request may be sent.
     pub(super) async fn turn(&self) {
-        let at = {
-            let mut known = self.lock();
-            let at = known.next_at.filter(|at| *at > Instant::now());
-            known.next_at = Some(at.unwrap_or_else(Instant::now) + known.gap);
-            at
-        };
-        if let Some(at) = at {
-            sleep_until(at).await;
+        let send_at = self.lock().reserve_send_time(Instant::now());
+        if send_at > Instant::now() {
+            sleep_until(send_at).await;
         }
     }
 
-    /// Backs off after the database throttled a request. `pause` is the delay it requested, if any.
-    pub(super) fn slow_down(&self, pause: Option<Duration>) {
-        let mut known = self.lock();
-        known.gap = (known.gap * 2).clamp(GAP_MIN, GAP_MAX);
-        known.next_at = known.next_at.max(Some(Instant::now() + pause.unwrap_or(known.gap)));
+    /// Backs off after the database throttled a request. `retry_after` is the delay it requested, if any.
+    pub(super) fn slow_down(&self, retry_after: Option<Duration>) {
+        let mut state = self.lock();
+        state.gap = (state.gap * 2).clamp(GAP_MIN, GAP_MAX);
+
+        let resume_at = Instant::now() + retry_after.unwrap_or(state.gap);
+        if state.next_at.is_none_or(|scheduled_at| scheduled_at < resume_at) {
+            state.next_at = Some(resume_at);
+        }
     }
 
-    /// Records the outcome of the job whose first batch is `key`.
-    pub(super) fn note_job(&self, key: u64, has_answers: bool) {
-        let mut known = self.lock();
-        if has_answers {
-            known.gap = if known.gap > GAP_MIN { known.gap / 2 } else { Duration::ZERO };
-            known.failing.remove(&key);
+    /// Records the outcome of the job whose first batch is `key`. A job is complete if each of its samples was either
+    /// accepted or rejected.
+    pub(super) fn note_job(&self, key: u64, is_complete: bool) {
+        let mut state = self.lock();
+        if is_complete {
+            state.gap = if state.gap > GAP_MIN { state.gap / 2 } else { Duration::ZERO };
+            state.failing.remove(&key);
         } else {
-            known.failing.entry(key).or_insert_with(Instant::now);
+            state.failing.entry(key).or_insert_with(Instant::now);
         }
     }
 
     /// Records that the database does not accept dotted names. This lasts until the node restarts, so that series names
     /// stay stable.
     pub(super) fn use_plain_names(&self) {
-        if !std::mem::replace(&mut self.lock().needs_plain_names, true) {
+        let was_enabled = std::mem::replace(&mut self.lock().needs_plain_names, true);
+        if !was_enabled {
             tracing::info!("the database does not accept dotted names; replacing dots with `_`");
         }
     }
 }
 
 impl Known {
+    /// Returns when a request may be sent, and schedules the next one after it.
+    fn reserve_send_time(&mut self, now: Instant) -> Instant {
+        let send_at = match self.next_at {
+            Some(scheduled_at) => scheduled_at.max(now),
+            None => now,
+        };
+        self.next_at = Some(send_at + self.gap);
+        send_at
+    }
+
+    /// Returns whether an earlier job has stored `sample`, and removes that record.
+    pub(super) fn take_stored_sample(&mut self, sample: &Sample) -> bool {
+        // Avoid computing the fingerprint in the common case.
+        if self.taken.is_empty() {
+            return false;
+        }
+
+        self.taken.remove(&sample.fingerprint())
+    }
+
     /// Empties the collections that have grown too large. Each job calls this before it adds its entries.
     pub(super) fn make_room(&mut self) {
-        if self.tenants.len() + self.failing.len() + self.suspects.len() + self.target_infos.len()
-            > ENTRIES_MAX
-        {
-            (self.tenants, self.failing, self.suspects, self.target_infos) = Default::default();
+        let map_entries =
+            self.tenants.len() + self.failing.len() + self.suspects.len() + self.target_infos.len();
+        if map_entries > ENTRIES_MAX {
+            self.tenants = HashMap::default();
+            self.failing = HashMap::default();
+            self.suspects = HashMap::default();
+            self.target_infos = HashMap::default();
         }
+
         for hashes in [&mut self.taken, &mut self.counted, &mut self.resumed] {
             if hashes.len() > ENTRIES_MAX {
                 hashes.clear();

@@ -7,9 +7,9 @@ use tokio::time::Instant;
 
 use super::answer::Answer;
 use super::client::Client;
-use super::error::{IMPORT_PATH, WriteError};
+use super::error::{IMPORT_PATH, Rejection, WriteError};
 use crate::clock::Clock;
-use crate::http::Request;
+use crate::http::{Request, StatusCode};
 use crate::remote_write::{Version, Writer};
 
 /// The Prometheus endpoints for version, configuration and metrics.
@@ -28,46 +28,62 @@ const POLL_MISSING_EVERY: Duration = Duration::from_secs(60);
 /// look like a database that accepts only the dotted probes.
 const TRIED_DOTS: [bool; 7] = [true, false, true, true, false, false, true];
 
-/// Checks that the server is a database, and records its capabilities in the link's memory.
+/// Checks that the server is a database, and records its capabilities in the shared database state.
 pub(super) async fn learn(client: &mut Client) -> Result<(), WriteError> {
     if client.upstream.url.path.contains(IMPORT_PATH) {
         return Err(WriteError::ImportPath);
     }
     client.probe(1).await?;
-    let empty = Writer::new(&client.sender, Version::Two, false).finish();
-    let takes_version_2 = client.post(Version::Two, empty).await.is_ok_and(|it| it == Answer::Taken);
-    client.memory.lock().takes_version_2 = takes_version_2;
-    let build = page(client, VERSION).await?.unwrap_or_default();
-    let version = version(&build);
-    client.memory.lock().poll_log_at = version.map(|_| Instant::now());
-    client.memory.lock().readable_at = tells_version(&build).then(Instant::now);
-    let drops_dots = match version {
+
+    let empty_request = Writer::new(&client.sender, Version::Two, false).finish();
+    let supports_version_2 = matches!(client.post(Version::Two, empty_request).await, Ok(Answer::Taken));
+    client.memory.lock().takes_version_2 = supports_version_2;
+
+    let build_info = page(client, VERSION).await?.unwrap_or_default();
+    let prometheus_version = version(&build_info);
+    let has_query_api = tells_version(&build_info);
+    let now = Instant::now();
+    client.memory.lock().poll_log_at = if prometheus_version.is_some() { Some(now) } else { None };
+    client.memory.lock().readable_at = if has_query_api { Some(now) } else { None };
+
+    let drops_dots = match prometheus_version {
         Some(version) => drops_dotted_names(version),
-        None if tells_version(&build) || client.has_plain_names() => false,
+        None if has_query_api || client.has_plain_names() => false,
         None => takes_only_dotted_names(client).await?,
     };
     if drops_dots {
         client.memory.use_plain_names();
     }
+
     poll_log(client).await
 }
 
 /// Fails if Prometheus has a corrupt WAL. Queries it only when a poll is due.
 pub(super) async fn poll_log(client: &mut Client) -> Result<(), WriteError> {
-    if client.memory.lock().poll_log_at.take_if(|at| *at <= Instant::now()).is_none() {
+    // Taking the due time keeps concurrent jobs from polling too.
+    let due_at = client.memory.lock().poll_log_at.take_if(|poll_at| *poll_at <= Instant::now());
+    if due_at.is_none() {
         return Ok(());
     }
+
     let metrics = page(client, METRICS).await?;
-    let pause = if metrics.is_some() { POLL_EVERY } else { POLL_MISSING_EVERY };
-    client.memory.lock().poll_log_at = Some(Instant::now() + pause);
-    let is_damaged = metrics.is_some_and(|it| has_damaged_log(&it));
-    if is_damaged { Err(WriteError::DamagedLog(FAILED_WRITES.into())) } else { Ok(()) }
+    let interval = if metrics.is_some() { POLL_EVERY } else { POLL_MISSING_EVERY };
+    client.memory.lock().poll_log_at = Some(Instant::now() + interval);
+
+    match metrics {
+        Some(metrics) if has_damaged_log(&metrics) => Err(WriteError::DamagedLog(FAILED_WRITES.into())),
+        _ => Ok(()),
+    }
 }
 
 /// Queries the `out_of_order_time_window` of a Prometheus server.
 pub(super) async fn out_of_order_window(client: &mut Client) -> Result<Option<Duration>, WriteError> {
     let is_prometheus = client.memory.lock().poll_log_at.is_some();
-    let config = if is_prometheus { page(client, CONFIG).await? } else { None };
+    if !is_prometheus {
+        return Ok(None);
+    }
+
+    let config = page(client, CONFIG).await?;
     Ok(config.and_then(|config| window(&config)))
 }
 
@@ -76,22 +92,27 @@ pub(super) async fn out_of_order_window(client: &mut Client) -> Result<Option<Du
 async fn takes_only_dotted_names(client: &mut Client) -> Result<bool, WriteError> {
     for has_dot in TRIED_DOTS {
         let name = if has_dot { "packetboat.probe" } else { "packetboat_probe" };
-        let taken = match client.takes(Writer::broken(name, Clock::system().now_ms())).await {
-            Err(WriteError::Rejected(rejection)) if rejection.status == 500 => false,
-            taken => taken?,
+        let malformed_request = Writer::broken(name, Clock::system().now_ms());
+
+        let is_accepted = match client.takes(malformed_request).await {
+            Ok(is_accepted) => is_accepted,
+            Err(WriteError::Rejected(Rejection { status: StatusCode::INTERNAL_SERVER_ERROR, .. })) => false,
+            Err(error) => return Err(error),
         };
-        if taken != has_dot {
+        if is_accepted != has_dot {
             return Ok(false);
         }
     }
+
     Ok(true)
 }
 
 /// Fetches an endpoint under the same prefix as the write path. Returns `None` if the write path is not the Prometheus
 /// one or the server does not respond.
-async fn page(client: &mut Client, page: &str) -> Result<Option<Bytes>, WriteError> {
-    let Some(request) = client.endpoint(page).map(Request::get) else { return Ok(None) };
-    match client.exchange(request, Bytes::new(), PAGE_WITHIN).await {
+async fn page(client: &mut Client, path: &str) -> Result<Option<Bytes>, WriteError> {
+    let Some(full_path) = client.endpoint(path) else { return Ok(None) };
+
+    match client.exchange(Request::get(full_path), Bytes::new(), PAGE_WITHIN).await {
         Ok(response) => Ok(Some(response.into_body())),
         Err(WriteError::Silent | WriteError::Http(_)) => Ok(None),
         Err(error) => Err(error),
@@ -100,23 +121,34 @@ async fn page(client: &mut Client, page: &str) -> Result<Option<Bytes>, WriteErr
 
 /// Parses the out-of-order window from the Prometheus configuration. It is given in milliseconds, or omitted if unset.
 fn window(config: &[u8]) -> Option<Duration> {
-    let config = str::from_utf8(config).ok().filter(|config| config.contains(r#""yaml":"#))?;
-    let Some((_, ms)) = config.split_once("outofordertimewindow: ") else { return Some(Duration::ZERO) };
-    ms.split(|char: char| !char.is_ascii_digit()).next()?.parse().ok().map(Duration::from_millis)
+    let config = str::from_utf8(config).ok()?;
+    if !config.contains(r#""yaml":"#) {
+        return None;
+    }
+
+    let Some((_, value)) = config.split_once("outofordertimewindow: ") else { return Some(Duration::ZERO) };
+    let digits = value.split(|char: char| !char.is_ascii_digit()).next()?;
+    digits.parse().ok().map(Duration::from_millis)
 }
 
 /// Parses the Prometheus version, such as `(2, 53)`. Returns `None` for other servers: VictoriaMetrics reports no
 /// revision.
-fn version(answer: &[u8]) -> Option<(u32, u32)> {
-    let answer = String::from_utf8_lossy(answer);
-    let (_, version) = answer.split_once(r#""version":""#).filter(|_| answer.contains(r#""revision":"#))?;
-    let mut numbers = version.split('.').map(|number| number.parse().ok());
-    Some((numbers.next()??, numbers.next()??))
+fn version(build_info: &[u8]) -> Option<(u32, u32)> {
+    let build_info = String::from_utf8_lossy(build_info);
+    if !build_info.contains(r#""revision":"#) {
+        return None;
+    }
+
+    let (_, version) = build_info.split_once(r#""version":""#)?;
+    let mut components = version.split('.');
+    let major = components.next()?.parse().ok()?;
+    let minor = components.next()?.parse().ok()?;
+    Some((major, minor))
 }
 
 /// Whether the response comes from a database rather than a proxy that hides it.
-fn tells_version(answer: &[u8]) -> bool {
-    String::from_utf8_lossy(answer).contains(r#""version":"#)
+fn tells_version(build_info: &[u8]) -> bool {
+    String::from_utf8_lossy(build_info).contains(r#""version":"#)
 }
 
 /// Whether this version drops series with dotted names. The version in Debian 13 does.
@@ -128,8 +160,8 @@ fn drops_dotted_names(version: (u32, u32)) -> bool {
 /// record. On restart, Prometheus then deletes everything after it, including samples that it acknowledged.
 fn has_damaged_log(metrics: &[u8]) -> bool {
     let metrics = String::from_utf8_lossy(metrics);
-    let failed = metrics.lines().find_map(|line| line.strip_prefix(FAILED_WRITES));
-    failed.is_some_and(|failed| failed.trim() != "0")
+    let failure_count = metrics.lines().find_map(|line| line.strip_prefix(FAILED_WRITES));
+    failure_count.is_some_and(|failure_count| failure_count.trim() != "0")
 }
 
 #[cfg(test)]
@@ -138,12 +170,15 @@ mod tests {
 
     #[test]
     fn only_late_versions_of_prometheus_2_drop_dotted_names() {
-        let drops = |version: &str| {
-            let answer = format!(r#"{{"status":"success","data":{{"version":"{version}","revision":"x"}}}}"#);
-            drops_dotted_names(super::version(answer.as_bytes()).unwrap())
+        let drops_dots = |version: &str| {
+            let build_info =
+                format!(r#"{{"status":"success","data":{{"version":"{version}","revision":"x"}}}}"#);
+            drops_dotted_names(super::version(build_info.as_bytes()).unwrap())
         };
-        assert!(drops("2.53.3+ds1") && drops("2.46.0"));
-        assert!(!drops("2.42.0+ds") && !drops("3.5.3+ds1"));
+
+        assert!(drops_dots("2.53.3+ds1") && drops_dots("2.46.0"));
+        assert!(!drops_dots("2.42.0+ds") && !drops_dots("3.5.3+ds1"));
+
         assert_eq!(version(b"404 page not found"), None);
         let victoria = br#"{"status":"success","data":{"version":"2.24.0"}}"#;
         assert_eq!(version(victoria), None);
@@ -152,6 +187,7 @@ mod tests {
     #[test]
     fn a_failed_write_corrupts_the_wal() {
         let metrics = |failed| format!("# TYPE x counter\n{FAILED_WRITES} {failed}\nup 1\n");
+
         assert!(has_damaged_log(metrics(2).as_bytes()));
         assert!(!has_damaged_log(metrics(0).as_bytes()) && !has_damaged_log(b"404 page not found"));
     }

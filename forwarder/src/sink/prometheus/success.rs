@@ -13,6 +13,10 @@ use crate::http::{Response, StatusCode, header};
 const WORDS: usize = 6;
 /// The table is cleared at this size, which only costs new probes.
 const SIGNATURES_MAX: usize = 64;
+/// The number of probes that verify a response that is typical of a database.
+const TYPICAL_RESPONSE_PROBES: usize = 2;
+/// Any other response needs many probes, to find a page that only one backend of a pool serves.
+const ATYPICAL_RESPONSE_PROBES: usize = 32;
 
 /// The parts of a response that stay the same from one request to the next.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -40,19 +44,24 @@ pub(super) struct Successes(HashMap<Signature, Responder>);
 impl Signature {
     pub(super) fn of(response: &Response<Bytes>) -> Self {
         let headers = [header::CONTENT_TYPE, header::SERVER].map(|name| response.headers().get(name));
+
         // Words with digits are usually counts, timestamps or request ids.
-        let words =
-            response.body().split(|byte| byte.is_ascii() && !byte.is_ascii_alphanumeric() && *byte != b'-');
-        let words = words.filter(|word| !word.is_empty() && !word.iter().any(u8::is_ascii_digit));
-        let hash = hash((response.status(), headers, Vec::from_iter(words.take(WORDS))));
+        let words: Vec<&[u8]> = response
+            .body()
+            .split(|byte| byte.is_ascii() && !byte.is_ascii_alphanumeric() && *byte != b'-')
+            .filter(|word| !word.is_empty() && !word.iter().any(u8::is_ascii_digit))
+            .take(WORDS)
+            .collect();
+        let hash = hash((response.status(), headers, words));
+
         let is_typical = response.status() == StatusCode::NO_CONTENT
             || response.headers().contains_key("x-prometheus-remote-write-samples-written");
         Self { hash, has_body: !response.body().is_empty(), is_typical }
     }
 
-    /// The number of probes that verify it. Many are needed to find a page that only one backend of a pool serves.
+    /// The number of probes that verify this signature.
     pub(super) fn probes(self) -> usize {
-        if self.is_typical { 2 } else { 32 }
+        if self.is_typical { TYPICAL_RESPONSE_PROBES } else { ATYPICAL_RESPONSE_PROBES }
     }
 }
 
@@ -74,13 +83,12 @@ impl Successes {
     /// signature is not ruled out, but must be verified again.
     pub(super) fn distrust(&mut self, signature: Signature) {
         let differs_from_database = match self.0.get(&signature) {
-            Some(known) => *known == Responder::MaintenancePage,
-            None => signature.has_body || self.0.values().any(|it| *it == Responder::Database),
+            Some(responder) => *responder == Responder::MaintenancePage,
+            None => signature.has_body || self.0.values().any(|responder| *responder == Responder::Database),
         };
-        self.insert(
-            signature,
-            if differs_from_database { Responder::MaintenancePage } else { Responder::Unknown },
-        );
+
+        let responder = if differs_from_database { Responder::MaintenancePage } else { Responder::Unknown };
+        self.insert(signature, responder);
     }
 
     fn insert(&mut self, signature: Signature, responder: Responder) {

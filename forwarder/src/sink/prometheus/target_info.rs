@@ -18,9 +18,11 @@ pub(super) struct Coverage {
 impl Coverage {
     /// Records a stored sample. Only the recent past is remembered, so that a replay writes the series again.
     pub(super) fn add(&mut self, time_ms: i64) {
-        if time_ms > self.last_ms + LOOKBACK_MS {
+        let follows_gap = time_ms > self.last_ms + LOOKBACK_MS;
+        if follows_gap {
             self.first_ms = time_ms;
         }
+
         self.last_ms = self.last_ms.max(time_ms);
         self.first_ms = self.first_ms.max(self.last_ms - LOOKBACK_MS);
     }
@@ -46,8 +48,16 @@ mod tests {
     #[test]
     fn a_sample_covers_only_the_time_after_it() {
         let mut coverage = Coverage::default();
-        [1_000_000, 2_000_000, 2_060_000].into_iter().for_each(|it| coverage.add(it));
-        assert_eq!([1_999_999, 2_045_000, 2_060_001].map(|it| coverage.contains(it)), [false, true, false]);
-        assert_eq!([0, 1, 300_001].map(|it| is_visible_from(&[300_000].into(), it)), [false, true, false]);
+        for time_ms in [1_000_000, 2_000_000, 2_060_000] {
+            coverage.add(time_ms);
+        }
+        assert!(!coverage.contains(1_999_999));
+        assert!(coverage.contains(2_045_000));
+        assert!(!coverage.contains(2_060_001));
+
+        let points_ms = BTreeSet::from([300_000]);
+        assert!(!is_visible_from(&points_ms, 0));
+        assert!(is_visible_from(&points_ms, 1));
+        assert!(!is_visible_from(&points_ms, 300_001));
     }
 }

@@ -1,6 +1,6 @@
 //! Tests the sink against a scripted server.
 
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -35,24 +35,26 @@ fn lease(key: u64, lines: &str) -> Lease {
 
 /// Sends `batches` at once. Returns the lines that are set aside.
 async fn set_aside(sink: &mut PrometheusSink, batches: &[String]) -> Result<Vec<String>, SinkEnd> {
-    let mut left = Vec::new();
     for (key, lines) in (0..).zip(batches) {
         sink.send(lease(key, lines)).await?;
     }
+
+    let mut rejected_lines = Vec::new();
     for _ in batches {
         if let Event::PutOff { lease, .. } = sink.event().await? {
-            lease.batch().append_lines(&mut left).unwrap();
+            lease.batch().append_lines(&mut rejected_lines).unwrap();
         }
     }
-    Ok(String::from_utf8(left).unwrap().lines().map(str::to_owned).collect())
+
+    Ok(String::from_utf8(rejected_lines).unwrap().lines().map(str::to_owned).collect())
 }
 
 #[derive(Default)]
 struct Refused(Mutex<Vec<(u64, SampleFault)>>);
 
 impl Refusals for Refused {
-    fn refused(&self, samples: u64, fault: SampleFault, _: &str) {
-        self.0.lock().push((samples, fault));
+    fn refused(&self, samples: u64, error: SampleFault, _: &str) {
+        self.0.lock().push((samples, error));
     }
 }
 
@@ -75,13 +77,16 @@ async fn read_request(stream: &mut TcpStream, posts: &AtomicUsize) -> Option<Sam
             head.push(stream.read_u8().await.ok()?);
         }
         let head = String::from_utf8(head).unwrap().to_lowercase();
+
         let length =
             head.split("content-length: ").nth(1).map_or("0", |rest| rest.split('\r').next().unwrap());
         let mut body = vec![0; length.parse().unwrap()];
         stream.read_exact(&mut body).await.ok()?;
+
         if head.starts_with("post") && !head.contains("write.v2") {
             posts.fetch_add(1, Ordering::Relaxed);
-            return Some((body != NO_REQUEST).then(|| samples(&body)));
+            let samples = if body == NO_REQUEST { None } else { Some(samples(&body)) };
+            return Some(samples);
         }
         stream.write_all(answer(415, "", "").as_bytes()).await.ok()?;
     }
@@ -89,13 +94,16 @@ async fn read_request(stream: &mut TcpStream, posts: &AtomicUsize) -> Option<Sam
 
 fn samples(body: &[u8]) -> Vec<String> {
     let message = snap::raw::Decoder::new().decompress_vec(body).unwrap();
-    let (mut message, mut samples) = (Message::new(&message, Version::One).unwrap(), Vec::new());
+    let mut message = Message::new(&message, Version::One).unwrap();
+
+    let mut samples = Vec::new();
     while let Some(Item::Series(series)) = message.next_item().unwrap() {
         let name = series.labels.iter().find(|(label, _)| *label == NAME).unwrap().1.escape_ascii();
-        let float = series.points[0]
-            .float
-            .map(|bits| format!(" {} {}", f64::from_bits(bits), series.points[0].time_ms / 1000));
-        samples.push(format!("{name}{}", float.unwrap_or_default()));
+        let point = &series.points[0];
+        samples.push(match point.float {
+            Some(bits) => format!("{name} {} {}", f64::from_bits(bits), point.time_ms / 1000),
+            None => name.to_string(),
+        });
     }
     samples
 }
@@ -109,48 +117,51 @@ struct Fixture {
 
 impl Fixture {
     /// Starts a server. An empty response makes it close the connection.
-    async fn new(answer: impl FnMut(Samples) -> String + Send + 'static) -> Self {
+    async fn new(respond: impl FnMut(Samples) -> String + Send + 'static) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let to = format!("prometheus+http://{}", listener.local_addr().unwrap());
         let text = format!("mesh: m\nagents: {{ a: {{ forward: {{ name: p, to: '{to}' }} }} }}");
         let link = Topology::parse(&text).unwrap().agents.remove(0).forward.remove(0);
         let Upstream::Database(Database::Prometheus(upstream)) = link.upstream else { panic!() };
+
         let requests = Arc::<AtomicUsize>::default();
-        let counted = Arc::clone(&requests);
-        let answer = Arc::new(Mutex::new(answer));
+        let counter = Arc::clone(&requests);
+        let respond = Arc::new(Mutex::new(respond));
         #[expect(clippy::disallowed_methods, reason = "the server stops with the test runtime")]
         tokio::spawn(async move {
             loop {
                 let (mut stream, _) = listener.accept().await.unwrap();
-                let (answer, counted) = (Arc::clone(&answer), Arc::clone(&counted));
+                let respond = Arc::clone(&respond);
+                let counter = Arc::clone(&counter);
                 tokio::spawn(async move {
-                    while let Some(samples) = read_request(&mut stream, &counted).await {
-                        let answer = answer.lock()(samples);
-                        if answer.is_empty() || stream.write_all(answer.as_bytes()).await.is_err() {
+                    while let Some(samples) = read_request(&mut stream, &counter).await {
+                        let response = respond.lock()(samples);
+                        if response.is_empty() || stream.write_all(response.as_bytes()).await.is_err() {
                             break;
                         }
                     }
                 });
             }
         });
+
         Self { upstream, refused: Arc::default(), memory: LinkMemory::default(), requests }
     }
 
     /// Starts a server that rejects malformed requests, like a real database.
-    async fn database(mut answer_to: impl FnMut(Vec<String>) -> String + Send + 'static) -> Self {
+    async fn database(mut respond: impl FnMut(Vec<String>) -> String + Send + 'static) -> Self {
         Self::new(move |samples| match samples {
             Some(samples) if samples == ["packetboat.probe"] => {
                 answer(500, "", "native histograms are disabled")
             }
-            Some(samples) => answer_to(samples),
+            Some(samples) => respond(samples),
             None => answer(400, "", "snappy: corrupt input"),
         })
         .await
     }
 
     async fn open(&self) -> Result<PrometheusSink, WriteError> {
-        let refusals = Arc::<Refused>::clone(&self.refused);
-        PrometheusSink::open(&self.upstream, self.memory.clone(), refusals).await
+        let observer = Arc::<Refused>::clone(&self.refused);
+        PrometheusSink::open(&self.upstream, self.memory.clone(), observer).await
     }
 
     /// Sends these lines as one batch. Returns the sink's error, or the reason if the batch was deferred.
@@ -163,15 +174,30 @@ impl Fixture {
         }
     }
 
+    /// Makes the failing jobs look as if they had been failing for 30 s longer.
+    fn backdate_failures(&self) {
+        for failing_since in self.memory.lock().failing.values_mut() {
+            *failing_since -= Duration::from_secs(30);
+        }
+    }
+
+    fn request_count(&self) -> usize {
+        self.requests.load(Ordering::Relaxed)
+    }
+
     fn refused(&self) -> Vec<(u64, SampleFault)> {
         self.refused.0.lock().clone()
     }
 }
 
-/// Rejects a request if one of its samples starts with `bad`.
-fn unless(bad: &'static str, refusal: String) -> impl FnMut(Vec<String>) -> String {
+/// Rejects a request if one of its samples starts with `prefix`.
+fn unless(prefix: &'static str, rejection: String) -> impl FnMut(Vec<String>) -> String {
     move |samples| {
-        if samples.iter().any(|sample| sample.starts_with(bad)) { refusal.clone() } else { TAKEN.to_owned() }
+        if samples.iter().any(|sample| sample.starts_with(prefix)) {
+            rejection.clone()
+        } else {
+            TAKEN.to_owned()
+        }
     }
 }
 
@@ -184,6 +210,7 @@ async fn a_status_of_success_is_a_receipt() {
     let server = Fixture::database(unless("bad", answer(400, "", "out of order sample\n"))).await;
     let mut sink = server.open().await.unwrap();
     assert_eq!(server.send(&mut sink, "a 1 1\n").await, Ok(None));
+
     for _ in 0..2 {
         assert_eq!(set_aside(&mut sink, &["bad 1 2\nb 1 2\n".to_owned()]).await.unwrap(), ["bad 1 2"]);
     }
@@ -197,6 +224,7 @@ async fn a_status_of_success_is_a_receipt() {
 async fn a_server_that_closes_between_two_requests_does_no_harm() {
     let server = Fixture::database(|_| answer(200, "Connection: close\r\n", "")).await;
     let mut sink = server.open().await.unwrap();
+
     for _ in 1..3 {
         assert_eq!(server.send(&mut sink, "a 1 1\n").await, Ok(None));
     }
@@ -204,29 +232,30 @@ async fn a_server_that_closes_between_two_requests_does_no_harm() {
 
 #[tokio::test]
 async fn a_server_error_closes_the_sink_and_starts_a_backoff() {
-    let refuses = Fixture::new(|_| answer(401, "", "who are you")).await;
-    let error = refuses.open().await.err().unwrap();
+    let unauthorized_server = Fixture::new(|_| answer(401, "", "who are you")).await;
+    let error = unauthorized_server.open().await.err().unwrap();
     assert_eq!(error.to_string(), "the database answers 401 Unauthorized: \"who are you\"");
 
-    let busy = Fixture::database(|_| answer(429, "Retry-After: 1\r\n", "slowly")).await;
-    let end = busy.send(&mut busy.open().await.unwrap(), "a 1 1\n").await.unwrap_err();
+    let busy_server = Fixture::database(|_| answer(429, "Retry-After: 1\r\n", "slowly")).await;
+    let error = busy_server.send(&mut busy_server.open().await.unwrap(), "a 1 1\n").await.unwrap_err();
     let text = "the database answers 429 Too Many Requests: \"slowly\"; retry after 1s";
-    assert_eq!(end, SinkEnd::Error(text.to_owned(), FaultKind::Database(429)));
-    assert!(busy.refused().is_empty());
-    let began = Instant::now();
-    busy.memory.turn().await;
-    assert!(began.elapsed() > Duration::from_millis(500), "the server asked for a second");
+    assert_eq!(error, SinkEnd::Error(text.to_owned(), FaultKind::Database(429)));
+    assert!(busy_server.refused().is_empty());
 
-    let closes = Fixture::database(|_| String::new()).await;
-    let end = closes.send(&mut closes.open().await.unwrap(), "a 1 1\n").await;
-    assert!(matches!(end, Err(SinkEnd::Closed(_))));
+    let start = Instant::now();
+    busy_server.memory.turn().await;
+    assert!(start.elapsed() > Duration::from_millis(500), "the server asked for a second");
+
+    let closing_server = Fixture::database(|_| String::new()).await;
+    let result = closing_server.send(&mut closing_server.open().await.unwrap(), "a 1 1\n").await;
+    assert!(matches!(result, Err(SinkEnd::Closed(_))));
 }
 
 /// A load balancer responds instead of its backend.
 #[tokio::test]
 async fn a_load_balancer_response_is_not_a_receipt() {
-    let everything = Fixture::new(|_| TAKEN.to_owned()).await;
-    assert!(matches!(everything.open().await.err().unwrap(), WriteError::TakesAnything));
+    let permissive_server = Fixture::new(|_| TAKEN.to_owned()).await;
+    assert!(matches!(permissive_server.open().await.err().unwrap(), WriteError::TakesAnything));
 
     let page = answer(200, "Content-Type: text/html\r\n", "back soon");
     let server = Fixture::database(move |_| page.clone()).await;
@@ -236,42 +265,56 @@ async fn a_load_balancer_response_is_not_a_receipt() {
 /// The page appears on an open connection: permanently, for one request, or from one of several backends.
 #[tokio::test]
 async fn a_maintenance_page_is_never_a_receipt() {
-    let plain = "Content-Type: text/plain\r\n";
+    let plain_text = "Content-Type: text/plain\r\n";
     let schedules: [fn(usize) -> bool; 6] = [
         |_| true,
-        |n| n == 0,
-        |n| n % 2 == 0,
-        |n| n % 3 == 0,
-        |n| n % 4 == 0,
-        |n| [0, 3].contains(&(n % 20)),
+        |request| request == 0,
+        |request| request % 2 == 0,
+        |request| request % 3 == 0,
+        |request| request % 4 == 0,
+        |request| [0, 3].contains(&(request % 20)),
     ];
-    for (usual, page) in [
-        (TAKEN.to_owned(), answer(200, plain, "We are back soon")),
+
+    for (database_response, page) in [
+        (TAKEN.to_owned(), answer(200, plain_text, "We are back soon")),
         (TAKEN.to_owned(), answer(202, "", "")),
         (answer(200, "", ""), answer(200, "Server: nginx\r\n", "")),
-        (answer(200, plain, "ok"), answer(200, plain, "maintenance")),
+        (answer(200, plain_text, "ok"), answer(200, plain_text, "maintenance")),
     ] {
         for is_page in schedules {
-            let stored = Arc::<Mutex<Vec<String>>>::default();
-            let (usual, page, store, mut since_begin) =
-                (usual.clone(), page.clone(), Arc::clone(&stored), None);
+            let stored_samples = Arc::<Mutex<Vec<String>>>::default();
+            let database_response = database_response.clone();
+            let page = page.clone();
+            let store = Arc::clone(&stored_samples);
+            let mut request_index = None;
             let server = Fixture::new(move |samples| {
-                let begins = samples.iter().flatten().any(|it| it == "b 1 1");
-                since_begin = since_begin.map(|requests| requests + 1).or(begins.then_some(0));
+                // The schedule starts with the first request for the second batch.
+                if let Some(index) = &mut request_index {
+                    *index += 1;
+                } else if let Some(samples) = &samples
+                    && samples.iter().any(|sample| sample == "b 1 1")
+                {
+                    request_index = Some(0);
+                }
+                if request_index.is_some_and(is_page) {
+                    return page.clone();
+                }
+
                 match samples {
-                    _ if since_begin.is_some_and(is_page) => page.clone(),
                     None => answer(400, "", "snappy: corrupt input"),
                     Some(samples) => {
                         store.lock().extend(samples);
-                        usual.clone()
+                        database_response.clone()
                     }
                 }
             })
             .await;
+
             let mut sink = server.open().await.unwrap();
             assert_eq!(server.send(&mut sink, "a 1 1\n").await, Ok(None));
+
             let is_confirmed = server.send(&mut sink, "b 1 1\n").await == Ok(None);
-            assert_eq!(is_confirmed, stored.lock().contains(&"b 1 1".to_owned()));
+            assert_eq!(is_confirmed, stored_samples.lock().contains(&"b 1 1".to_owned()));
         }
     }
 }
@@ -282,14 +325,18 @@ async fn an_exemplar_error_neither_sets_samples_aside_nor_hides_a_rejected_one()
     let error = |text| {
         answer(400, "", &format!("send data to ingesters: failed pushing to ingester i: user=u: {text}"))
     };
-    for (lines, set_aside) in
+
+    for (lines, expected_reason) in
         [("a 1 1\na 1 2\n", None), ("a 1 1\nlate 1 1\n", Some("refused by the database: out_of_order"))]
     {
-        let mut first = Some(error("err: out of order exemplar. timestamp=1"));
-        let mut later = unless("late", error("the sample has been rejected (err-mimir-sample-out-of-order)"));
-        let server = Fixture::database(move |samples| first.take().unwrap_or_else(|| later(samples))).await;
-        let left = server.send(&mut server.open().await.unwrap(), lines).await.unwrap();
-        assert_eq!(left.as_deref(), set_aside);
+        let mut first_response = Some(error("err: out of order exemplar. timestamp=1"));
+        let mut respond =
+            unless("late", error("the sample has been rejected (err-mimir-sample-out-of-order)"));
+        let server =
+            Fixture::database(move |samples| first_response.take().unwrap_or_else(|| respond(samples))).await;
+
+        let reason = server.send(&mut server.open().await.unwrap(), lines).await.unwrap();
+        assert_eq!(reason.as_deref(), expected_reason);
     }
 }
 
@@ -298,30 +345,35 @@ async fn a_batch_costs_one_request() {
     let server = Fixture::database(|_| TAKEN.to_owned()).await;
     let mut sink = server.open().await.unwrap();
     assert_eq!(server.send(&mut sink, "a 1 1\n").await, Ok(None));
-    let before = server.requests.load(Ordering::Relaxed);
+
+    let earlier_requests = server.request_count();
     for second in 2..12 {
         assert_eq!(server.send(&mut sink, &format!("a 1 {second}\n")).await, Ok(None));
     }
-    assert_eq!(server.requests.load(Ordering::Relaxed) - before, 10);
+
+    assert_eq!(server.request_count() - earlier_requests, 10);
 }
 
 /// The samples are valid, but the database has stored a sample with a future timestamp.
 #[tokio::test]
 async fn a_database_that_rejects_current_samples_loses_nothing() {
-    let refusal = answer(400, "Date: Mon, 21 Dec 2026 20:00:00 GMT\r\n", "out of bounds\n");
-    let server = Fixture::new(move |_| refusal.clone()).await;
-    let end = server.send(&mut server.open().await.unwrap(), "a 1 1797883190\n").await;
-    assert_eq!(end, Ok(Some(SampleFault::TooOld.reason())));
+    let rejection = answer(400, "Date: Mon, 21 Dec 2026 20:00:00 GMT\r\n", "out of bounds\n");
+    let server = Fixture::new(move |_| rejection.clone()).await;
+
+    let result = server.send(&mut server.open().await.unwrap(), "a 1 1797883190\n").await;
+    assert_eq!(result, Ok(Some(SampleFault::TooOld.reason())));
 }
 
 /// A proxy that expects TLS responds this way, for example.
 #[tokio::test]
 async fn a_server_that_rejects_everything_loses_nothing() {
     let server = Fixture::new(|_| answer(400, "", "The plain HTTP request was sent to HTTPS port")).await;
+
     for _ in 0..5 {
-        let end = server.send(&mut server.open().await.unwrap(), "a 1 1\nb 1 1\n").await.unwrap_err();
-        assert!(matches!(end, SinkEnd::Error(text, _) if text.contains("HTTPS port")));
+        let error = server.send(&mut server.open().await.unwrap(), "a 1 1\nb 1 1\n").await.unwrap_err();
+        assert!(matches!(error, SinkEnd::Error(text, _) if text.contains("HTTPS port")));
     }
+
     assert!(server.refused().is_empty());
     assert!(try_out(&server.upstream).await.unwrap_err().to_string().contains("HTTPS port"));
 }
@@ -331,23 +383,29 @@ async fn a_server_that_rejects_everything_loses_nothing() {
 async fn a_database_with_a_late_clock_loses_nothing() {
     let server = Fixture::new(|_| answer(400, "Date: Mon, 21 Dec 2026 08:00:00 GMT\r\n", "")).await;
     let line = format!("a 1 {}\n", Clock::system().now_seconds());
-    let end = server.send(&mut server.open().await.unwrap(), &line).await.unwrap_err();
-    assert!(matches!(end, SinkEnd::Error(text, _) if text.contains("behind this host")));
+
+    let error = server.send(&mut server.open().await.unwrap(), &line).await.unwrap_err();
+    assert!(matches!(error, SinkEnd::Error(text, _) if text.contains("behind this host")));
     assert!(server.refused().is_empty());
 }
 
 /// The cause is a filtering proxy or an error that the sink does not recognize.
 #[tokio::test]
 async fn a_sample_that_gets_an_error_holds_up_no_other() {
-    for refusal in [answer(403, "", "blocked by rule 7"), answer(500, "", ""), answer(400, "", "what")] {
-        let server = Fixture::database(unless("bad", refusal)).await;
+    for rejection in [answer(403, "", "blocked by rule 7"), answer(500, "", ""), answer(400, "", "what")] {
+        let server = Fixture::database(unless("bad", rejection)).await;
         let mut sink = server.open().await.unwrap();
         let names = || (0..99).map(|number| format!("m{number}"));
+
         for second in 1..4 {
             assert_eq!(server.send(&mut sink, &lines(names(), second)).await, Ok(None));
-            let mixed = lines(names().chain(["bad".to_owned()]), second + 10);
-            assert_eq!(set_aside(&mut sink, &[mixed]).await.unwrap(), [format!("bad 1 {}", second + 10)]);
+            let mixed_batch = lines(names().chain(["bad".to_owned()]), second + 10);
+            assert_eq!(
+                set_aside(&mut sink, &[mixed_batch]).await.unwrap(),
+                [format!("bad 1 {}", second + 10)]
+            );
         }
+
         assert_eq!(server.refused(), [(1, SampleFault::Unknown); 3]);
     }
 }
@@ -355,22 +413,28 @@ async fn a_sample_that_gets_an_error_holds_up_no_other() {
 /// Prometheus rejects an old sample before writing, and everything else because it cannot write.
 #[tokio::test]
 async fn on_a_full_disk_every_sample_waits() {
-    let is_full = Arc::<AtomicUsize>::default();
-    let full = Arc::clone(&is_full);
-    let server = Fixture::database(move |samples| match full.load(Ordering::Relaxed) {
-        0 => TAKEN.to_owned(),
-        _ if samples == ["a 1 1"] => answer(400, "", "out of order sample"),
-        _ => answer(500, "", "write to WAL: no space left on device"),
+    let is_full = Arc::<AtomicBool>::default();
+    let is_disk_full = Arc::clone(&is_full);
+    let server = Fixture::database(move |samples| {
+        if !is_disk_full.load(Ordering::Relaxed) {
+            TAKEN.to_owned()
+        } else if samples == ["a 1 1"] {
+            answer(400, "", "out of order sample")
+        } else {
+            answer(500, "", "write to WAL: no space left on device")
+        }
     })
     .await;
     let names = || (0..99).map(|number| format!("m{number}"));
     assert_eq!(server.send(&mut server.open().await.unwrap(), "a 1 1\n").await, Ok(None));
-    is_full.store(1, Ordering::Relaxed);
+
+    is_full.store(true, Ordering::Relaxed);
     for _ in 0..5 {
-        let end = server.send(&mut server.open().await.unwrap(), &lines(names(), 2)).await.unwrap_err();
-        assert!(matches!(&end, SinkEnd::Error(text, _) if text.contains("no space")), "{end}");
+        let error = server.send(&mut server.open().await.unwrap(), &lines(names(), 2)).await.unwrap_err();
+        assert!(matches!(&error, SinkEnd::Error(text, _) if text.contains("no space")), "{error}");
     }
-    is_full.store(0, Ordering::Relaxed);
+
+    is_full.store(false, Ordering::Relaxed);
     assert_eq!(server.send(&mut server.open().await.unwrap(), &lines(names(), 2)).await, Ok(None));
     assert!(server.refused().is_empty());
 }
@@ -379,12 +443,13 @@ async fn on_a_full_disk_every_sample_waits() {
 #[tokio::test]
 #[ignore = "waits for real timeouts; tests/run includes it"]
 async fn a_sample_that_seems_to_overload_the_database_holds_up_no_other_for_long() {
-    let refusals = [answer(503, "", "busy"), answer(429, "Retry-After: 1\r\n", ""), String::new()];
-    futures_util::future::join_all(refusals.map(async |refusal| {
-        let server = Fixture::database(unless("bad", refusal)).await;
+    let rejections = [answer(503, "", "busy"), answer(429, "Retry-After: 1\r\n", ""), String::new()];
+    futures_util::future::join_all(rejections.map(async |rejection| {
+        let server = Fixture::database(unless("bad", rejection)).await;
         let batches = ["a 1 2\nbad 1 2\n".to_owned()];
         set_aside(&mut server.open().await.unwrap(), &batches).await.unwrap_err();
-        server.memory.lock().failing.values_mut().for_each(|since| *since -= Duration::from_secs(30));
+
+        server.backdate_failures();
         assert_eq!(set_aside(&mut server.open().await.unwrap(), &batches).await.unwrap(), ["bad 1 2"]);
     }))
     .await;
@@ -395,9 +460,10 @@ async fn a_database_that_fails_for_long_gets_nothing_set_aside() {
     let server =
         Fixture::database(|samples| if samples.is_empty() { TAKEN.to_owned() } else { answer(500, "", "") })
             .await;
+
     for _ in 0..3 {
         server.send(&mut server.open().await.unwrap(), "a 1 2\nb 1 2\n").await.unwrap_err();
-        server.memory.lock().failing.values_mut().for_each(|since| *since -= Duration::from_secs(30));
+        server.backdate_failures();
     }
 }
 
@@ -408,41 +474,53 @@ async fn a_request_that_is_too_large_is_split_in_half() {
         Fixture::database(|samples| if samples.len() > 100 { answer(413, "", "") } else { TAKEN.to_owned() })
             .await;
     let batch = lines((0..1000).map(|number| format!("m{number}")), 1);
+
     assert_eq!(server.send(&mut server.open().await.unwrap(), &batch).await, Ok(None));
 }
 
 #[tokio::test]
 async fn floats_are_delivered_when_native_histograms_are_rejected() {
     let server = Fixture::database(unless("h", answer(500, "", "native histograms are disabled"))).await;
-    let (mut sink, mut lease) = (server.open().await.unwrap(), lease(1, ""));
+    let mut sink = server.open().await.unwrap();
+    let mut lease = lease(1, "");
     lease.leave(crate::remote_write::tests::piece(&Sender::default()));
+
     sink.send(lease).await.unwrap();
-    let Ok(Event::PutOff { lease, reason, taken_lines }) = sink.event().await else {
+    let Ok(Event::PutOff { lease, reason, taken_lines: accepted_lines }) = sink.event().await else {
         panic!("nothing was deferred")
     };
-    assert_eq!((reason, taken_lines), (SampleFault::Histograms.reason(), 1));
+
+    assert_eq!(reason, SampleFault::Histograms.reason());
+    assert_eq!(accepted_lines, 1);
     assert_eq!(lease.batch().append_lines(&mut Vec::new()).unwrap().histograms, 1);
 }
 
 /// A proxy may limit requests per second, and a database samples per second.
 #[tokio::test]
 async fn a_rate_limit_slows_the_link_down_and_defers_nothing() {
-    let mut last: Option<Instant> = None;
+    let mut last_request_at: Option<Instant> = None;
     let server = Fixture::new(move |samples| {
-        let is_early =
-            last.replace(Instant::now()).is_some_and(|last| last.elapsed() < Duration::from_millis(40));
+        let is_early = last_request_at.is_some_and(|time| time.elapsed() < Duration::from_millis(40));
+        last_request_at = Some(Instant::now());
+        if is_early {
+            return answer(503, "", "too many requests");
+        }
+
         match samples {
-            _ if is_early => answer(503, "", "too many requests"),
             None => answer(400, "", "snappy: corrupt input"),
             Some(_) => TAKEN.to_owned(),
         }
     })
     .await;
+
     for _ in 0..20 {
         let Ok(mut sink) = server.open().await else { continue };
         match server.send(&mut sink, "a 1 1\nb 1 1\n").await {
-            Ok(put_off) => return assert_eq!(put_off, None),
-            Err(end) => assert!(matches!(end, SinkEnd::Error(..)), "{end}"),
+            Ok(reason) => {
+                assert_eq!(reason, None);
+                return;
+            }
+            Err(error) => assert!(matches!(error, SinkEnd::Error(..)), "{error}"),
         }
     }
     panic!("the server accepted nothing");
@@ -454,7 +532,9 @@ async fn rejected_samples_reset_the_request_backoff() {
     let server = Fixture::database(|_| answer(400, "", "out of order sample\n")).await;
     let mut sink = server.open().await.unwrap();
     server.memory.slow_down(None);
+
     server.send(&mut sink, "a 1 1\nb 1 1\n").await.unwrap();
+
     server.memory.turn().await;
     assert_eq!(futures_util::FutureExt::now_or_never(server.memory.turn()), Some(()));
 }
@@ -467,24 +547,26 @@ async fn a_series_limit_blocks_only_new_series() {
     let server = Fixture::database(unless("new", answer(429, "Retry-After: 60\r\n", text))).await;
     let mut sink = server.open().await.unwrap();
     let names = |kind: &'static str, count| (0..count).map(move |number| format!("{kind}{number}"));
-    let mixed = |second| lines(names("old", 500).chain(names("new", 20)), second);
-    assert_eq!(server.send(&mut sink, &mixed(1)).await, Ok(Some(SampleFault::SeriesLimit.reason())));
-    let before = server.requests.load(Ordering::Relaxed);
+    let mixed_batch = |second| lines(names("old", 500).chain(names("new", 20)), second);
+    assert_eq!(server.send(&mut sink, &mixed_batch(1)).await, Ok(Some(SampleFault::SeriesLimit.reason())));
+
+    let earlier_requests = server.request_count();
     for second in 2..12 {
-        assert_eq!(set_aside(&mut sink, &[mixed(second)]).await.unwrap().len(), 20);
+        assert_eq!(set_aside(&mut sink, &[mixed_batch(second)]).await.unwrap().len(), 20);
         assert_eq!(server.send(&mut sink, &lines(names("old", 500), second + 20)).await, Ok(None));
     }
-    let requests = server.requests.load(Ordering::Relaxed) - before;
+
+    let requests = server.request_count() - earlier_requests;
     assert_eq!(requests, 30, "one request for each batch, and one to see whether the limit holds");
 }
 
 /// Mimir and Cortex reject dotted names by default.
 #[tokio::test]
 async fn a_database_without_dotted_names_gets_plain_ones() {
-    let seen = Arc::<Mutex<Vec<String>>>::default();
-    let stored = Arc::clone(&seen);
+    let stored_samples = Arc::<Mutex<Vec<String>>>::default();
+    let store = Arc::clone(&stored_samples);
     let server = Fixture::database(move |samples| {
-        stored.lock().extend(samples.iter().filter(|sample| !sample.contains('.')).cloned());
+        store.lock().extend(samples.iter().filter(|sample| !sample.contains('.')).cloned());
         if let Some(bad) = samples.iter().find(|sample| sample.contains('.')) {
             let text = format!(
                 "received a series with invalid metric name: '{bad}' (err-mimir-metric-name-invalid)"
@@ -494,34 +576,39 @@ async fn a_database_without_dotted_names_gets_plain_ones() {
         TAKEN.to_owned()
     })
     .await;
+
     for second in 1..3 {
         let lines = format!("mail.queue.too-old 1 {second}\nplain;host=a.b 1 {second}\n");
         assert_eq!(server.send(&mut server.open().await.unwrap(), &lines).await, Ok(None));
     }
-    let mut seen = std::mem::take(&mut *seen.lock());
-    seen.dedup();
-    seen.sort();
-    seen.dedup();
-    assert_eq!(seen, ["mail_queue_too_old 1 1", "mail_queue_too_old 1 2", "plain 1 1", "plain 1 2"]);
+
+    let mut stored_samples = std::mem::take(&mut *stored_samples.lock());
+    stored_samples.sort();
+    stored_samples.dedup();
+    assert_eq!(
+        stored_samples,
+        ["mail_queue_too_old 1 1", "mail_queue_too_old 1 2", "plain 1 1", "plain 1 2"]
+    );
     assert!(server.refused().is_empty());
 }
 
 /// Prometheus 2.46 to 2.55 report success for such series. A proxy that forwards only remote write hides the version.
 #[tokio::test]
 async fn a_hidden_prometheus_that_drops_dotted_names_gets_plain_ones() {
-    let seen = Arc::<Mutex<Vec<String>>>::default();
-    let stored = Arc::clone(&seen);
+    let stored_samples = Arc::<Mutex<Vec<String>>>::default();
+    let store = Arc::clone(&stored_samples);
     let server = Fixture::new(move |samples| match samples {
         None => answer(400, "", "snappy: corrupt input"),
         Some(samples) if samples == ["packetboat_probe"] => answer(500, "", "native histograms are disabled"),
         Some(samples) => {
-            stored.lock().extend(samples.into_iter().filter(|sample| !sample.contains('.')));
+            store.lock().extend(samples.into_iter().filter(|sample| !sample.contains('.')));
             TAKEN.to_owned()
         }
     })
     .await;
+
     assert_eq!(server.send(&mut server.open().await.unwrap(), "cpu.load 1 1\n").await, Ok(None));
-    assert_eq!(*seen.lock(), ["cpu_load 1 1"]);
+    assert_eq!(*stored_samples.lock(), ["cpu_load 1 1"]);
 }
 
 #[tokio::test]

@@ -26,7 +26,7 @@ pub(super) struct Load {
     /// One sample per entry, and one entry per line.
     pub(super) samples: Vec<Sample>,
     number: u64,
-    /// The earlier loads with which it shares a series.
+    /// The ids of the earlier batches with which it shares a series.
     follows: HashSet<u64>,
 }
 
@@ -37,7 +37,7 @@ impl Load {
     }
 }
 
-/// An entry of a load.
+/// An entry of a decoded batch: a data point, or exemplars or metadata.
 #[derive(Debug, Clone)]
 pub(super) struct Sample {
     /// The sample's index in its job.
@@ -46,15 +46,20 @@ pub(super) struct Sample {
     pub(super) series: u64,
     pub(super) kind: Kind,
     pub(super) time_ms: i64,
-    /// The load number, and the part index within the batch.
+    /// The id of its batch, and the part index within that batch.
     pub(super) batch: (u64, usize),
     pub(super) entry: Bytes,
 }
 
 impl Sample {
+    /// Whether this is a float or histogram sample, rather than exemplars or metadata.
+    pub(super) fn is_data_point(&self) -> bool {
+        self.kind != Kind::Note
+    }
+
     /// The sort key within a request: by timestamp, with exemplar and metadata entries last.
     pub(super) fn order(&self) -> (bool, i64) {
-        (self.kind == Kind::Note, self.time_ms)
+        (!self.is_data_point(), self.time_ms)
     }
 
     pub(super) fn fingerprint(&self) -> u64 {
@@ -68,45 +73,54 @@ pub(super) fn hash(value: impl Hash) -> u64 {
 
 fn decode(
     batch: &Batch,
-    number: u64,
+    batch_id: u64,
     templates: &[LabelTemplate],
 ) -> Result<(Sender, Vec<Sample>), DecodeError> {
     let mut content = Vec::new();
-    let mut entries = Vec::new();
     batch.append_content(&mut content)?;
+
+    let mut message = Vec::new();
     let sender = if remote_write::is_request(&content) {
-        let (sender, message) = Sender::of(&content)?;
-        entries.extend_from_slice(message);
+        let (sender, request) = Sender::of(&content)?;
+        message.extend_from_slice(request);
         sender
     } else {
-        remote_write::lines::read(&content, templates, &mut entries)?;
-        Sender { id: hash(batch.label.as_ref().map(|label| label.site())), ..Sender::default() }
+        remote_write::lines::read(&content, templates, &mut message)?;
+        let site = batch.label.as_ref().map(|origin| origin.site());
+        Sender { id: hash(site), ..Sender::default() }
     };
-    let mut parts = batch.parts.iter().enumerate().flat_map(|(at, part)| (0..part.lines).map(move |_| at));
+    let message = Bytes::from(message);
+    let entries = remote_write::entries(&message)?;
+
+    // Yields the part index of each line, and thus of each entry.
+    let mut part_indexes =
+        batch.parts.iter().enumerate().flat_map(|(index, part)| (0..part.lines).map(move |_| index));
+
     let tenant = hash(&sender.tenant);
-    let entries = Bytes::from(entries);
-    let sample = |Entry { bytes, labels, kind, time_ms }| {
-        let batch = (number, parts.next().unwrap_or(0));
-        Sample {
+    let mut samples = Vec::with_capacity(entries.len());
+    for Entry { bytes, labels, kind, time_ms } in entries {
+        let part_index = part_indexes.next().unwrap_or(0);
+        samples.push(Sample {
             id: 0,
             series: hash((tenant, labels)),
             kind,
             time_ms,
-            batch,
-            entry: entries.slice_ref(bytes),
-        }
-    };
-    Ok((sender, remote_write::entries(&entries)?.into_iter().map(sample).collect()))
+            batch: (batch_id, part_index),
+            entry: message.slice_ref(bytes),
+        });
+    }
+
+    Ok((sender, samples))
 }
 
-/// The queued loads, and the numbers of the loads in flight.
+/// The queued batches, and the ids of the batches in flight.
 #[derive(Default)]
 pub(super) struct Waiting {
     loads: VecDeque<Load>,
-    /// All unfinished loads and their total weight.
+    /// All unfinished batches and their total weight.
     open: HashSet<u64>,
     weight: usize,
-    /// The most recent load for each series.
+    /// The most recent batch for each series.
     last: HashMap<u64, u64>,
     next_number: u64,
 }
@@ -122,48 +136,69 @@ impl Waiting {
 
     /// Decodes and queues a lease. Returns a rejection event if it cannot be decoded.
     pub(super) fn push(&mut self, mut lease: Lease, templates: &[LabelTemplate]) -> Option<Event> {
-        let number = self.next_number;
-        let (sender, samples) = match decode(lease.batch(), number, templates) {
-            Ok(decoded) => decoded,
+        let id = self.next_number;
+        let (sender, samples) = match decode(lease.batch(), id, templates) {
+            Ok(content) => content,
             Err(error) => return Some(Event::Refused(lease, error.to_string())),
         };
         lease.forget_plain();
-        if self.last.len() > SERIES_MAX && self.last.len() + samples.len() > self.last.capacity() {
-            self.last.retain(|_, number| self.open.contains(number));
+
+        let may_reallocate = self.last.len() + samples.len() > self.last.capacity();
+        if may_reallocate && self.last.len() > SERIES_MAX {
+            self.last.retain(|_, batch_id| self.open.contains(batch_id));
         }
-        let earlier = samples.iter().filter_map(|sample| self.last.insert(sample.series, number));
-        let follows = earlier.filter(|number| self.open.contains(number)).collect();
+
+        let mut dependencies = HashSet::default();
+        for sample in &samples {
+            let Some(previous_id) = self.last.insert(sample.series, id) else { continue };
+            if self.open.contains(&previous_id) {
+                dependencies.insert(previous_id);
+            }
+        }
+
         self.next_number += 1;
-        self.open.insert(number);
+        self.open.insert(id);
         self.weight += lease.batch().weight();
-        self.loads.push_back(Load { lease, sender, samples, number, follows });
+        self.loads.push_back(Load { lease, sender, samples, number: id, follows: dependencies });
         None
     }
 
-    /// Dequeues the oldest unblocked load, plus later loads from the same sender up to a weight of `bytes_max`. None of
-    /// them shares a series with an earlier load that is in flight or still queued.
-    pub(super) fn next_job(&mut self, bytes_max: usize) -> Vec<Load> {
+    /// Dequeues the oldest unblocked batch, plus later batches from the same sender up to `max_weight`. None of them
+    /// shares a series with an earlier batch that is in flight or still queued.
+    pub(super) fn next_job(&mut self, max_weight: usize) -> Vec<Load> {
         let mut job = Vec::<Load>::new();
-        let mut numbers = HashSet::default();
-        let mut bytes = 0;
-        for load in std::mem::take(&mut self.loads) {
-            let weight = load.lease.batch().weight();
-            let fits =
-                job.first().is_none_or(|first| bytes + weight <= bytes_max && first.may_share_request(&load));
-            if fits && load.follows.iter().all(|it| numbers.contains(it) || !self.open.contains(it)) {
-                numbers.insert(load.number);
-                bytes += weight;
-                job.push(load);
+        let mut ids_in_job = HashSet::default();
+        let mut job_weight = 0;
+
+        for batch in std::mem::take(&mut self.loads) {
+            let weight = batch.lease.batch().weight();
+            let fits = match job.first() {
+                Some(first_batch) => {
+                    job_weight + weight <= max_weight && first_batch.may_share_request(&batch)
+                }
+                None => true,
+            };
+
+            if fits && !self.is_blocked(&batch, &ids_in_job) {
+                ids_in_job.insert(batch.number);
+                job_weight += weight;
+                job.push(batch);
             } else {
-                self.loads.push_back(load);
+                self.loads.push_back(batch);
             }
         }
+
         job
     }
 
-    /// Records that every sample in `load` has been accepted or rejected.
-    pub(super) fn ended(&mut self, load: &Load) {
-        self.open.remove(&load.number);
-        self.weight -= load.lease.batch().weight();
+    /// Whether `batch` depends on an unfinished batch outside its job.
+    fn is_blocked(&self, batch: &Load, ids_in_job: &HashSet<u64>) -> bool {
+        batch.follows.iter().any(|id| !ids_in_job.contains(id) && self.open.contains(id))
+    }
+
+    /// Records that every sample in `batch` has been accepted or rejected.
+    pub(super) fn ended(&mut self, batch: &Load) {
+        self.open.remove(&batch.number);
+        self.weight -= batch.lease.batch().weight();
     }
 }

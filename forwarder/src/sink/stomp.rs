@@ -42,6 +42,8 @@ const OVERTAKEN_BY: Duration = Duration::from_secs(60);
 const ANYCAST: (&str, &str) = ("destination-type", "ANYCAST");
 /// `send` returns once at most this many bytes are waiting to be written, so several full batches can share one write.
 const OUTBOX_LOW_BYTES: usize = 256 * 1024;
+/// A SEND is flushed once it is half full.
+const FLUSH_THRESHOLD_BYTES: usize = BATCH_RAW_BYTES_MAX / 2;
 
 /// How often a session checks whether heartbeats are due.
 pub const HEARTBEAT_EVERY: Duration = Duration::from_secs(5);
@@ -94,6 +96,13 @@ pub const WINDOW_BYTES: usize = 4 * 1024 * 1024;
 /// The default [`StompSinkSettings::receipt_deadline`].
 pub const RECEIPT_DEADLINE: Duration = Duration::from_secs(60);
 
+/// A SEND to which more batches may be added.
+struct PendingSend {
+    /// Contains the parts of all `leases`.
+    batch: Batch,
+    leases: Vec<Lease>,
+}
+
 /// A SEND that is awaiting its receipt.
 struct InFlight {
     leases: Vec<Lease>,
@@ -104,8 +113,29 @@ struct InFlight {
     sent_at: Instant,
 }
 
+/// What ended a wait on the session.
+enum SessionWakeup {
+    Frame(Incoming),
+    Flushed,
+    NewWatermark,
+    HeartbeatDue,
+}
+
+/// The lane and the extra headers with which each watermark is sent.
+struct WatermarkEnvelope {
+    lane: Lane,
+    headers: Vec<(&'static str, String)>,
+}
+
 fn priority(lane: Lane) -> (&'static str, &'static str) {
-    ("priority", if lane == Lane::Backlog { "0" } else { "5" })
+    match lane {
+        Lane::Fresh => ("priority", "5"),
+        Lane::Backlog => ("priority", "0"),
+    }
+}
+
+fn borrow_headers(headers: &[(impl AsRef<str>, String)]) -> impl Iterator<Item = (&str, &str)> + Clone {
+    headers.iter().map(|(name, value)| (name.as_ref(), value.as_str()))
 }
 
 fn weight(leases: &[Lease]) -> usize {
@@ -119,9 +149,8 @@ pub struct StompSink<S> {
     /// Whether frames to the upstream use dictionary and delta encoding.
     codes: bool,
     declarations: Option<Declarations>,
-    /// The next SEND and its leases. [`Sink::event`] flushes it, so it is delayed only while the pump has more batches
-    /// ready.
-    next: Option<(Batch, Vec<Lease>)>,
+    /// The next SEND. [`Sink::event`] flushes it, so it is delayed only while the pump has more batches ready.
+    next: Option<PendingSend>,
     /// Keyed by the number in the `receipt` header.
     in_flight: BTreeMap<u64, InFlight>,
     in_flight_bytes: usize,
@@ -129,8 +158,7 @@ pub struct StompSink<S> {
     next_receipt: u64,
     /// Events that were not reported yet.
     heard: VecDeque<Event>,
-    /// Why the session closed. Reported only once `heard` is empty, so that earlier receipts still confirm their
-    /// batches.
+    /// Why the session closed. Reported only after all events, so that earlier receipts still confirm their batches.
     ended: Option<SinkEnd>,
     /// When the last receipt arrived, or when the first SEND after an idle period was sent.
     progress_at: Instant,
@@ -139,9 +167,9 @@ pub struct StompSink<S> {
 }
 
 impl From<StompEnd> for SinkEnd {
-    fn from(end: StompEnd) -> Self {
-        let kind = end.fault().kind;
-        match end {
+    fn from(error: StompEnd) -> Self {
+        let kind = error.fault().kind;
+        match error {
             StompEnd::Silent(duration) => Self::Silent(duration),
             StompEnd::Error(text) | StompEnd::Refused { text, .. } => Self::Error(text, kind),
             StompEnd::Closed(cause) => Self::Closed(cause),
@@ -153,21 +181,25 @@ impl From<StompEnd> for SinkEnd {
 impl<S: AsyncRead + AsyncWrite + Unpin + Send> StompSink<S> {
     /// Takes over an established session.
     pub fn new(connection: Connection<S>, mut settings: StompSinkSettings) -> Self {
+        let upstream = connection.connected();
+
+        // Use only the features that an agent advertises.
         if settings.is_agent && settings.encoding != model::Encoding::Plain {
-            settings.encoding =
-                match [wire::ZSTD, wire::REMOTE_WRITE].map(|it| connection.connected().takes(it)) {
-                    [true, true] => model::Encoding::RemoteWrite,
-                    [true, false] => model::Encoding::Zstd,
-                    [false, _] => model::Encoding::Plain,
-                };
+            settings.encoding = if !upstream.takes(wire::ZSTD) {
+                model::Encoding::Plain
+            } else if upstream.takes(wire::REMOTE_WRITE) {
+                model::Encoding::RemoteWrite
+            } else {
+                model::Encoding::Zstd
+            };
         }
-        if settings.is_agent && !connection.connected().takes(wire::WATERMARKS) {
+        if settings.is_agent && !upstream.takes(wire::WATERMARKS) {
             settings.watermarks = WatermarkFeed::default();
         }
+
         Self {
-            codes: settings.encoding == model::Encoding::RemoteWrite
-                && connection.connected().takes(wire::SERIES),
-            declarations: Declarations::of(connection.connected(), &settings.queue),
+            codes: settings.encoding == model::Encoding::RemoteWrite && upstream.takes(wire::SERIES),
+            declarations: Declarations::of(upstream, &settings.queue),
             connection,
             settings,
             next: None,
@@ -185,42 +217,52 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> StompSink<S> {
     /// Returns a token if this session declares the queue before each SEND. Once the token is cancelled, the caller
     /// should continue in a new session.
     pub fn declares_until(&self) -> Option<CancellationToken> {
-        self.declarations.as_ref().map(|declarations| declarations.used_up.clone())
+        self.declarations.as_ref().map(|redeclarer| redeclarer.used_up.clone())
     }
 
     /// Returns a reason if the batch must not be sent because it would loop. An upstream that does not know
     /// this node accepts plain lines, and would not notice the loop.
     fn would_loop(&self, lease: &Lease) -> Option<String> {
-        let connected = self.connection.connected();
-        let upstream = connected.headers.get("packetboat-node")?;
-        let label = lease.batch().label.as_ref()?;
+        let handshake = self.connection.connected();
+        let upstream = handshake.headers.get("packetboat-node")?;
+        let origin = lease.batch().label.as_ref()?;
+
         // An upstream that accepts zstd recognizes this node and uses its batch headers.
-        if connected.takes(wire::ZSTD) {
-            return label.goes_round(upstream).then(|| format!("loop: it has passed `{upstream}` twice"));
+        if handshake.takes(wire::ZSTD) {
+            if origin.goes_round(upstream) {
+                return Some(format!("loop: it has passed `{upstream}` twice"));
+            }
+            return None;
         }
-        let has_passed = *label.origin == *upstream || label.hops.iter().any(|hop| **hop == *upstream);
-        has_passed.then(|| format!("loop: it has passed `{upstream}` before"))
+
+        let has_passed = *origin.origin == *upstream || origin.hops.iter().any(|hop| **hop == *upstream);
+        if has_passed {
+            return Some(format!("loop: it has passed `{upstream}` before"));
+        }
+        None
     }
 
-    /// Adds a lease to the next SEND, or flushes that SEND and starts another. A SEND is flushed once it is half full.
-    /// An agent gets one lease per SEND, because it accepts or rejects a SEND as a whole.
+    /// Adds a lease to the next SEND, or flushes that SEND and starts another.
     fn gather(&mut self, lease: Lease) {
-        if let Some((batch, leases)) = &mut self.next
-            && batch.join(lease.batch())
+        if let Some(send) = &mut self.next
+            && send.batch.join(lease.batch())
         {
-            leases.push(lease);
+            send.leases.push(lease);
         } else {
             self.send_next();
-            self.next = Some((lease.batch().clone(), vec![lease]));
+            self.next = Some(PendingSend { batch: lease.batch().clone(), leases: vec![lease] });
         }
-        let is_half_full = |(batch, _): &(Batch, _)| batch.raw_bytes() > BATCH_RAW_BYTES_MAX / 2;
-        if self.settings.is_agent || self.next.as_ref().is_some_and(is_half_full) {
+
+        // An agent gets one lease per SEND, because it accepts or rejects a SEND as a whole.
+        let should_flush = self.settings.is_agent
+            || self.next.as_ref().is_some_and(|send| send.batch.raw_bytes() > FLUSH_THRESHOLD_BYTES);
+        if should_flush {
             self.send_next();
         }
     }
 
     fn send_next(&mut self) {
-        if let Some((batch, leases)) = self.next.take() {
+        if let Some(PendingSend { batch, leases }) = self.next.take() {
             self.send_together(&batch, leases);
         }
     }
@@ -228,146 +270,208 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> StompSink<S> {
     /// Sends `batch`, which contains the parts of `leases`.
     fn send_together(&mut self, batch: &Batch, leases: Vec<Lease>) {
         let StompSinkSettings { mesh, node, encoding, .. } = &self.settings;
-        let encoded = if self.codes {
+        let result = if self.codes {
             wire::encode_for_code(batch, mesh, node)
         } else {
             wire::encode(batch, mesh, node, *encoding)
         };
-        match encoded {
-            Ok(mut encoded) => {
-                encoded.headers.extend(self.settings.news.take().headers());
-                let send_seq = self.settings.send_seqs.as_ref().map(SendSequence::next);
-                encoded.headers.extend(send_seq.map(|send_seq| (wire::SEND_SEQ, send_seq.to_string())));
-                let request = self.settings.acks.as_ref().and_then(|acks| acks.request());
-                encoded.headers.extend(request.map(|request| (wire::ACK, request.to_string())));
-                self.put_in_flight(batch, leases, &encoded, send_seq);
+        let mut message = match result {
+            Ok(message) => message,
+            Err(error) => {
+                self.refused(leases, error.to_string());
+                return;
             }
-            Err(error) => self.refused(leases, error.to_string()),
+        };
+
+        message.headers.extend(self.settings.news.take().headers());
+
+        let send_seq = self.settings.send_seqs.as_ref().map(SendSequence::next);
+        if let Some(send_seq) = send_seq {
+            message.headers.push((wire::SEND_SEQ, send_seq.to_string()));
         }
+        if let Some(acks) = &self.settings.acks
+            && let Some(request) = acks.request()
+        {
+            message.headers.push((wire::ACK, request.to_string()));
+        }
+
+        self.put_in_flight(batch, leases, &message, send_seq);
     }
 
     /// Handles a rejection. It counts only if the lease was sent alone; combined leases are resent individually.
-    fn refused(&mut self, leases: Vec<Lease>, reason: String) {
-        match <[Lease; 1]>::try_from(leases) {
-            Ok([lease]) => self.heard.push_back(Event::Refused(lease, reason)),
-            Err(leases) => {
-                leases.into_iter().for_each(|it| self.send_together(&it.batch().clone(), vec![it]))
-            }
+    fn refused(&mut self, mut leases: Vec<Lease>, reason: String) {
+        if leases.len() == 1 {
+            self.heard.push_back(Event::Refused(leases.remove(0), reason));
+            return;
+        }
+
+        tracing::debug!(batches = leases.len(), "a combined SEND failed; resending its batches individually");
+        for lease in leases {
+            let batch = lease.batch().clone();
+            self.send_together(&batch, vec![lease]);
         }
     }
 
+    /// Queues the SEND for `batch`, and keeps its leases until the receipt arrives.
     fn put_in_flight(
         &mut self,
         batch: &Batch,
         mut leases: Vec<Lease>,
-        encoded: &Encoded,
+        message: &Encoded,
         send_seq: Option<SendSeq>,
     ) {
         if self.in_flight.is_empty() {
             self.progress_at = Instant::now();
         }
-        let number = self.next_receipt;
+
+        let receipt_id = self.next_receipt;
         self.next_receipt += 1;
-        let receipt = number.to_string();
-        let own = [("persistent", "true"), ("content-type", "text/plain"), ("receipt", receipt.as_str())];
-        let wire = encoded.headers.iter().map(|(name, value)| (*name, value.as_str()));
-        let broker = self.settings.send_headers.iter().map(|(name, value)| (name.as_str(), value.as_str()));
-        let usual = [priority(batch.lane()), ANYCAST];
-        let usual = usual.into_iter().filter(|_| !self.settings.is_agent);
-        // The first occurrence of a header wins, so configured headers can override only the `usual` defaults.
-        let headers = own.into_iter().chain(wire).chain(broker).chain(usual);
-        if let Some(declarations) = &mut self.declarations {
-            declarations.put(&mut self.connection, &self.settings.queue, &self.settings.send_headers);
-        }
-        let body_bytes = if encoded.is_for_code {
-            let before = self.connection.queued_bytes();
-            self.connection.send_coded(&self.settings.queue, headers, &encoded.body);
-            self.connection.queued_bytes() - before
-        } else {
-            self.connection.send(&self.settings.queue, headers, &encoded.body);
-            encoded.body.len()
-        };
+        let body_bytes = self.queue_send_frame(message, batch.lane(), receipt_id);
         self.settings.sends.notify_one();
+
         self.in_flight_bytes += body_bytes;
         self.in_flight_weight += weight(&leases);
         for lease in &mut leases {
             lease.forget_plain();
-            lease.left_out = encoded.left_out;
+            lease.left_out = message.left_out;
         }
-        let weight_then = self.in_flight_weight;
-        self.in_flight
-            .insert(number, InFlight { leases, send_seq, body_bytes, weight_then, sent_at: Instant::now() });
+
+        let send = InFlight {
+            leases,
+            send_seq,
+            body_bytes,
+            weight_then: self.in_flight_weight,
+            sent_at: Instant::now(),
+        };
+        self.in_flight.insert(receipt_id, send);
+    }
+
+    /// Queues a SEND on the connection. Returns the size that counts against the byte limit.
+    fn queue_send_frame(&mut self, message: &Encoded, lane: Lane, receipt_id: u64) -> usize {
+        let StompSinkSettings { queue, send_headers, is_agent, .. } = &self.settings;
+        if let Some(redeclarer) = &mut self.declarations {
+            redeclarer.put(&mut self.connection, queue, send_headers);
+        }
+
+        // The first occurrence of a header wins, so configured headers can override only the defaults.
+        let receipt = receipt_id.to_string();
+        let fixed_headers =
+            [("persistent", "true"), ("content-type", "text/plain"), ("receipt", receipt.as_str())];
+        let default_headers: &[_] = if *is_agent { &[] } else { &[priority(lane), ANYCAST] };
+        let headers = fixed_headers
+            .into_iter()
+            .chain(borrow_headers(&message.headers))
+            .chain(borrow_headers(send_headers))
+            .chain(default_headers.iter().copied());
+
+        if message.is_for_code {
+            let bytes_before = self.connection.queued_bytes();
+            self.connection.send_coded(queue, headers, &message.body);
+            self.connection.queued_bytes() - bytes_before
+        } else {
+            self.connection.send(queue, headers, &message.body);
+            message.body.len()
+        }
     }
 
     /// Sends the latest watermarks unless the connection is congested. Unless they are heartbeats, they have backlog
     /// priority at a broker, so that they never overtake a batch.
     fn send_watermarks(&mut self, is_new: bool) {
-        let StompSinkSettings { mesh, node, is_agent, news, watermarks, send_seqs, acks, .. } =
-            &self.settings;
-        self.heartbeat_at = acks.as_ref().map(|_| Instant::now() + HEARTBEAT_EVERY);
+        let settings = &self.settings;
+        if settings.acks.is_some() {
+            self.heartbeat_at = Some(Instant::now() + HEARTBEAT_EVERY);
+        }
         if self.connection.queued_bytes() > OUTBOX_LOW_BYTES {
             return;
         }
-        let mut watermarks = Vec::from_iter(watermarks.latest().iter().map(|it| wire::watermark_header(it)));
-        let mut messages = vec![(Lane::Backlog, Vec::new())];
-        if let (Some(acks), Some(send_seq)) = (acks, send_seqs.as_ref().map(SendSequence::peek)) {
-            let envelope =
-                |lane| Envelope { sender: node, send_seq, lane, is_heartbeat: true, request: acks.request() };
-            messages = acks
-                .heartbeats(is_new)
-                .into_iter()
-                .map(|lane| (lane, envelope(lane).headers(mesh)))
-                .collect();
+
+        let mut watermarks: Vec<_> =
+            settings.watermarks.latest().iter().map(|watermark| wire::watermark_header(watermark)).collect();
+
+        let mut envelopes = Vec::new();
+        if let Some(acks) = &settings.acks
+            && let Some(send_seqs) = &settings.send_seqs
+        {
+            let send_seq = send_seqs.peek();
+            for lane in acks.heartbeats(is_new) {
+                let heartbeat = Envelope {
+                    sender: &settings.node,
+                    send_seq,
+                    lane,
+                    is_heartbeat: true,
+                    request: acks.request(),
+                };
+                envelopes.push(WatermarkEnvelope { lane, headers: heartbeat.headers(&settings.mesh) });
+            }
+
             // Heartbeats are needed even while the watermark is unknown.
-            watermarks.extend(watermarks.is_empty().then(|| wire::watermark_header(b"{}")));
+            if watermarks.is_empty() {
+                watermarks.push(wire::watermark_header(b"{}"));
+            }
+        } else {
+            envelopes.push(WatermarkEnvelope { lane: Lane::Backlog, headers: Vec::new() });
         }
-        if let Some((_, headers)) = messages.first_mut().filter(|_| is_new && !is_agent) {
-            headers.extend(news.latest().headers());
+
+        let includes_sender_status = is_new && !settings.is_agent;
+        if includes_sender_status && let Some(envelope) = envelopes.first_mut() {
+            envelope.headers.extend(settings.news.latest().headers());
         }
+
         for watermark in &watermarks {
-            messages.iter().for_each(|(lane, headers)| self.send_watermark(watermark, *lane, headers));
+            for envelope in &envelopes {
+                self.send_watermark(watermark, envelope);
+            }
         }
     }
 
-    fn send_watermark(&mut self, watermark: &str, lane: Lane, headers: &[(&'static str, String)]) {
+    fn send_watermark(&mut self, watermark: &str, envelope: &WatermarkEnvelope) {
         let StompSinkSettings { queue, send_headers, is_agent, .. } = &self.settings;
-        let own = headers.iter().map(|(name, value)| (*name, value.as_str()));
-        let broker = send_headers.iter().map(|(name, value)| (name.as_str(), value.as_str()));
-        let usual = [("persistent", "true"), priority(lane), ANYCAST].into_iter().filter(|_| !is_agent);
-        let headers = [(wire::WATERMARK, watermark)].into_iter().chain(own).chain(broker).chain(usual);
+        let default_headers: &[_] =
+            if *is_agent { &[] } else { &[("persistent", "true"), priority(envelope.lane), ANYCAST] };
+        let headers = [(wire::WATERMARK, watermark)]
+            .into_iter()
+            .chain(borrow_headers(&envelope.headers))
+            .chain(borrow_headers(send_headers))
+            .chain(default_headers.iter().copied());
+
         self.connection.send(queue, headers, &Bytes::new());
     }
 
-    fn end(&mut self, end: StompEnd) {
-        if let StompEnd::Refused { receipt, text } = &end
-            && let Some(InFlight { leases, .. }) = self.take_in_flight(receipt)
-        {
-            self.refused(leases, text.clone());
+    fn end(&mut self, error: StompEnd) {
+        match &error {
+            StompEnd::Refused { receipt, text } => {
+                if let Some(send) = self.take_in_flight(receipt) {
+                    self.refused(send.leases, text.clone());
+                }
+            }
+            StompEnd::Silent(_) => self.settings.window.restart(),
+            _ => {}
         }
-        if matches!(end, StompEnd::Silent(_)) {
-            self.settings.window.restart();
-        }
-        self.ended = Some(end.into());
+
+        self.ended = Some(error.into());
     }
 
     fn take_in_flight(&mut self, receipt: &str) -> Option<InFlight> {
-        self.remove(receipt.parse().ok()?)
+        let receipt_id = receipt.parse().ok()?;
+        self.remove(receipt_id)
     }
 
-    fn remove(&mut self, number: u64) -> Option<InFlight> {
-        let removed = self.in_flight.remove(&number)?;
-        self.in_flight_bytes -= removed.body_bytes;
-        self.in_flight_weight -= weight(&removed.leases);
-        Some(removed)
+    fn remove(&mut self, receipt_id: u64) -> Option<InFlight> {
+        let send = self.in_flight.remove(&receipt_id)?;
+        self.in_flight_bytes -= send.body_bytes;
+        self.in_flight_weight -= weight(&send.leases);
+        Some(send)
     }
 
-    /// Reports unconfirmed SENDs as lost if they were sent long before `answered`, the send time of the SEND whose
-    /// receipt just arrived.
-    fn lose_overtaken(&mut self, answered: Instant) {
-        while let Some((&number, oldest)) = self.in_flight.first_key_value()
-            && oldest.sent_at + OVERTAKEN_BY <= answered
-            && let Some(InFlight { leases, .. }) = self.remove(number)
+    /// Reports unconfirmed SENDs as lost if they were sent long before `confirmed_sent_at`, the send time of the SEND
+    /// whose receipt just arrived.
+    fn lose_overtaken(&mut self, confirmed_sent_at: Instant) {
+        while let Some((&receipt_id, oldest_send)) = self.in_flight.first_key_value()
+            && oldest_send.sent_at + OVERTAKEN_BY <= confirmed_sent_at
         {
+            let Some(InFlight { leases, .. }) = self.remove(receipt_id) else { break };
+
+            tracing::debug!(receipt = receipt_id, "a much later SEND got its receipt; resending this one");
             self.heard.push_back(Event::Lost { leases, may_be_at_fault: false });
         }
     }
@@ -375,70 +479,79 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> StompSink<S> {
     /// Confirms the matching SEND, unless the receipt reports that an agent rejected the batch. Unknown and duplicate
     /// receipts are ignored.
     fn on_receipt(&mut self, receipt: ReceiptFrame) {
-        let Some(InFlight { leases, send_seq, sent_at, weight_then, .. }) = self.take_in_flight(&receipt.id)
-        else {
+        let Some(send) = self.take_in_flight(&receipt.id) else {
             tracing::debug!(receipt.id, peer = self.connection.peer(), "ignoring an unknown receipt");
             return;
         };
-        self.progress_at = Instant::now();
-        let took = self.progress_at - sent_at;
-        self.settings.window.answered(Answer { bytes: weight(&leases), in_flight: weight_then, took });
-        match receipt.refused {
-            Some(reason) => self.refused(leases, reason),
-            None => self.heard.extend(leases.into_iter().map(|lease| {
-                let mut receipt = Receipt::of(&lease);
-                receipt.send_seq = send_seq;
-                Event::Confirmed(lease, receipt)
-            })),
+
+        let now = Instant::now();
+        self.progress_at = now;
+        self.settings.window.answered(Answer {
+            bytes: weight(&send.leases),
+            in_flight: send.weight_then,
+            took: now - send.sent_at,
+        });
+
+        if let Some(reason) = receipt.refused {
+            self.refused(send.leases, reason);
+        } else {
+            for lease in send.leases {
+                let mut lease_receipt = Receipt::of(&lease);
+                lease_receipt.send_seq = send.send_seq;
+                self.heard.push_back(Event::Confirmed(lease, lease_receipt));
+            }
         }
-        self.lose_overtaken(sent_at);
+
+        self.lose_overtaken(send.sent_at);
     }
 
-    /// Drives the session until there is an event, the session closes, or at most `low_bytes` are waiting to be
+    /// Drives the session until there is an event, the session closes, or at most `max_queued_bytes` are waiting to be
     /// written. Cancel-safe.
-    async fn carry_on(&mut self, low_bytes: Option<usize>) {
-        let (connection, feed, heartbeat_at) =
-            (&mut self.connection, &mut self.settings.watermarks, self.heartbeat_at);
-        let (mut has_new_watermark, mut is_heartbeat_due) = (false, false);
-        let step = async {
-            match low_bytes {
-                Some(low_bytes) => connection.flushed(low_bytes).await,
-                None => tokio::select! {
-                    biased;
-                    _ = feed.next() => {
-                        has_new_watermark = true;
-                        Ok(None)
-                    }
-                    () = sleep_until(heartbeat_at.unwrap_or_else(Instant::now)), if heartbeat_at.is_some() => {
-                        is_heartbeat_due = true;
-                        Ok(None)
-                    }
-                    incoming = connection.next() => incoming.map(Some),
-                },
-            }
-        };
+    async fn carry_on(&mut self, max_queued_bytes: Option<usize>) {
         let result = if self.in_flight.is_empty() {
-            step.await
+            self.wait_for_wakeup(max_queued_bytes).await
         } else {
             let deadline = self.progress_at + self.settings.receipt_deadline;
-            match timeout_at(deadline, step).await {
-                Ok(result) => result,
-                Err(_) => match self.connection.leaving_at().filter(|at| *at > self.progress_at) {
-                    Some(at) => {
-                        self.progress_at = at;
-                        Ok(None)
-                    }
-                    None => Err(StompEnd::Silent(self.progress_at.elapsed())),
-                },
-            }
+            let Ok(result) = timeout_at(deadline, self.wait_for_wakeup(max_queued_bytes)).await else {
+                self.on_receipt_timeout();
+                return;
+            };
+            result
         };
-        if has_new_watermark || is_heartbeat_due {
-            self.send_watermarks(has_new_watermark);
-        }
+
         match result {
-            Ok(Some(Incoming::Receipt(receipt))) => self.on_receipt(receipt),
-            Ok(Some(Incoming::Message(_)) | None) => {}
-            Err(end) => self.end(end),
+            Ok(SessionWakeup::Frame(Incoming::Receipt(receipt))) => self.on_receipt(receipt),
+            Ok(SessionWakeup::Frame(Incoming::Message(_)) | SessionWakeup::Flushed) => {}
+            Ok(SessionWakeup::NewWatermark) => self.send_watermarks(true),
+            Ok(SessionWakeup::HeartbeatDue) => self.send_watermarks(false),
+            Err(error) => self.end(error),
+        }
+    }
+
+    /// Waits for a frame, and also for the flush to `max_queued_bytes` if given, or else for a watermark or heartbeat.
+    /// Cancel-safe.
+    async fn wait_for_wakeup(&mut self, max_queued_bytes: Option<usize>) -> Result<SessionWakeup, StompEnd> {
+        if let Some(max_queued_bytes) = max_queued_bytes {
+            return match self.connection.flushed(max_queued_bytes).await? {
+                Some(frame) => Ok(SessionWakeup::Frame(frame)),
+                None => Ok(SessionWakeup::Flushed),
+            };
+        }
+
+        let heartbeat_at = self.heartbeat_at.unwrap_or_else(Instant::now);
+        tokio::select! {
+            biased;
+            _ = self.settings.watermarks.next() => Ok(SessionWakeup::NewWatermark),
+            () = sleep_until(heartbeat_at), if self.heartbeat_at.is_some() => Ok(SessionWakeup::HeartbeatDue),
+            frame = self.connection.next() => frame.map(SessionWakeup::Frame),
+        }
+    }
+
+    /// Closes the session, unless bytes have been transmitted since the timeout started.
+    fn on_receipt_timeout(&mut self) {
+        match self.connection.leaving_at() {
+            Some(transmitted_at) if transmitted_at > self.progress_at => self.progress_at = transmitted_at,
+            _ => self.end(StompEnd::Silent(self.progress_at.elapsed())),
         }
     }
 }
@@ -446,13 +559,15 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> StompSink<S> {
 impl<S: AsyncRead + AsyncWrite + Unpin + Send> Sink for StompSink<S> {
     /// Returns `Ok` even if the session closes during the call. [`Sink::event`] reports that after all earlier events.
     async fn send(&mut self, lease: Lease) -> Result<(), SinkEnd> {
-        if let Some(end) = &self.ended {
-            return Err(end.clone());
+        if let Some(error) = &self.ended {
+            return Err(error.clone());
         }
-        if let Some(loop_) = self.would_loop(&lease) {
-            self.heard.push_back(Event::Refused(lease, loop_));
+
+        if let Some(reason) = self.would_loop(&lease) {
+            self.heard.push_back(Event::Refused(lease, reason));
             return Ok(());
         }
+
         self.gather(lease);
         while self.ended.is_none() && self.connection.queued_bytes() > OUTBOX_LOW_BYTES {
             self.carry_on(Some(OUTBOX_LOW_BYTES)).await;
@@ -462,13 +577,15 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Sink for StompSink<S> {
 
     async fn event(&mut self) -> Result<Event, SinkEnd> {
         self.send_next();
+
         loop {
             if let Some(event) = self.heard.pop_front() {
                 return Ok(event);
             }
-            if let Some(end) = &self.ended {
-                return Err(end.clone());
+            if let Some(error) = &self.ended {
+                return Err(error.clone());
             }
+
             self.carry_on(None).await;
         }
     }
@@ -478,15 +595,15 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Sink for StompSink<S> {
     }
 
     fn waits_since(&self) -> Option<Instant> {
-        self.in_flight.first_key_value().map(|(_, in_flight)| in_flight.sent_at)
+        self.in_flight.first_key_value().map(|(_, send)| send.sent_at)
     }
 
     fn take_unconfirmed(&mut self) -> Vec<Lease> {
-        std::mem::take(&mut self.in_flight).into_values().flat_map(|sent| sent.leases).collect()
+        std::mem::take(&mut self.in_flight).into_values().flat_map(|send| send.leases).collect()
     }
 
     fn has_room(&self) -> bool {
-        let next_weight = self.next.as_ref().map_or(0, |(_, leases)| weight(leases));
+        let next_weight = self.next.as_ref().map_or(0, |send| weight(&send.leases));
         self.ended.is_none()
             && self.heard.is_empty()
             && self.in_flight_weight + next_weight < self.settings.window.bytes()
@@ -499,8 +616,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Sink for StompSink<S> {
         if self.ended.is_some() || !self.in_flight.is_empty() || !self.heard.is_empty() {
             return;
         }
-        if let Err(end) = self.connection.close(CLOSE_TIMEOUT).await {
-            tracing::debug!(%end, "the upstream did not acknowledge DISCONNECT");
+
+        if let Err(error) = self.connection.close(CLOSE_TIMEOUT).await {
+            tracing::debug!(end = %error, "the upstream did not acknowledge DISCONNECT");
         }
     }
 }

@@ -40,7 +40,10 @@ pub enum StoreError {
 
 impl Fault for StoreError {
     fn fault(&self) -> LinkFault {
-        if *self == Self::Full { FaultKind::SpoolFull.into() } else { LinkFault::default() }
+        match self {
+            Self::Full => FaultKind::SpoolFull.into(),
+            Self::Refused(_) | Self::Closed(_) => LinkFault::default(),
+        }
     }
 }
 
@@ -67,31 +70,36 @@ impl<S: Store> Sink for StoreSink<S> {
         if self.closed.is_some() {
             return Ok(());
         }
-        let durable = match self.store.append(lease.batch()).await {
-            Ok(durable) => durable,
-            Err(closed @ (StoreError::Closed(_) | StoreError::Full)) => {
-                self.closed = Some(closed.to_string());
+
+        let commit = match self.store.append(lease.batch()).await {
+            Ok(commit) => commit,
+            Err(error @ (StoreError::Closed(_) | StoreError::Full)) => {
+                self.closed = Some(error.to_string());
                 return Ok(());
             }
-            Err(refused) => std::future::ready(Err(refused)).boxed(),
+            Err(rejection) => std::future::ready(Err(rejection)).boxed(),
         };
+
         self.in_flight_bytes += lease.batch().weight();
-        self.in_flight.push(durable.map(|stored| (lease, stored)).boxed());
+        self.in_flight.push(commit.map(|result| (lease, result)).boxed());
         Ok(())
     }
 
     async fn event(&mut self) -> Result<Event, SinkEnd> {
-        while let Some((lease, stored)) = self.in_flight.next().await {
+        while let Some((lease, result)) = self.in_flight.next().await {
             self.in_flight_bytes -= lease.batch().weight();
-            match stored {
+            match result {
                 Ok(()) => {
                     let receipt = Receipt::of(&lease);
                     return Ok(Event::Confirmed(lease, receipt));
                 }
                 Err(StoreError::Refused(reason)) => return Ok(Event::Refused(lease, reason)),
-                Err(closed) => _ = self.closed.get_or_insert(closed.to_string()),
+                Err(error) => {
+                    self.closed.get_or_insert(error.to_string());
+                }
             }
         }
+
         match &self.closed {
             Some(reason) => Err(SinkEnd::Closed(reason.clone())),
             None => std::future::pending().await,
@@ -120,7 +128,7 @@ mod tests {
         }
     }
 
-    /// Commits one-line batches once `go` is notified. Rejects two lines, fails to commit three, and reports a full
+    /// Commits one-line batches when the test signals it. Rejects two lines, fails to commit three, and reports a full
     /// spool for more.
     #[derive(Default)]
     struct OneLine {
@@ -130,29 +138,35 @@ mod tests {
 
     impl Store for OneLine {
         async fn append(&self, batch: &Batch) -> Result<Durable, StoreError> {
-            let (go, seq) = (Arc::clone(&self.go), batch.parts[0].seq);
+            let commit_signal = Arc::clone(&self.go);
+            let seq = batch.parts[0].seq;
+
             // Earlier batches take longer to append.
             for _ in seq..4 {
                 tokio::task::yield_now().await;
             }
-            let stored = match batch.lines() {
+
+            let result = match batch.lines() {
                 1 => Ok(()),
                 2 => return Err(StoreError::Refused("two lines".to_owned())),
                 3 => Err(StoreError::Closed("the disk is full".to_owned())),
                 _ => return Err(StoreError::Closed("the spool is full".to_owned())),
             };
+
             self.appended.lock().push(seq);
-            Ok(go.notified_owned().map(|()| stored).boxed())
+            Ok(commit_signal.notified_owned().map(|()| result).boxed())
         }
     }
 
     /// Creates a sink and sends it batches with these line counts. Their keys start at 1.
     async fn sink_with(lines: &[u32]) -> (StoreSink<OneLine>, Arc<OneLine>, Arc<Source>) {
-        let (source, store) = (Arc::default(), Arc::default());
+        let source = Arc::default();
+        let store = Arc::default();
         let mut sink = StoreSink::new(Arc::clone(&store));
         for (key, &lines) in (1..).zip(lines) {
             sink.send(lease(&source, key, lines)).await.unwrap();
         }
+
         (sink, store, source)
     }
 
@@ -173,6 +187,7 @@ mod tests {
     async fn only_stored_batches_are_confirmed() {
         let (mut sink, store, source) = sink_with(&[1]).await;
         assert!(sink.event().now_or_never().is_none(), "silence confirms nothing");
+
         store.go.notify_one();
         assert!(matches!(sink.event().await, Ok(Event::Confirmed(lease, _)) if lease.key() == LeaseKey(1)));
 
@@ -195,9 +210,11 @@ mod tests {
     async fn batches_that_are_being_stored_have_their_result_before_the_sink_ends() {
         let (mut sink, store, _) = sink_with(&[3, 1]).await;
         assert!(sink.event().now_or_never().is_none());
+
         store.go.notify_one();
         assert!(sink.event().now_or_never().is_none(), "the second is being stored");
         assert!(!sink.has_room());
+
         store.go.notify_one();
         assert!(matches!(sink.event().await, Ok(Event::Confirmed(lease, _)) if lease.key() == LeaseKey(2)));
         assert!(matches!(sink.event().await, Err(SinkEnd::Closed(_))));
@@ -207,7 +224,8 @@ mod tests {
     async fn no_batch_overtakes_one_that_found_the_store_closed() {
         let (mut sink, store, source) = sink_with(&[4, 1]).await;
         assert_eq!(sink.event().await.unwrap_err(), SinkEnd::Closed("the spool is full".to_owned()));
-        assert_eq!((store.appended.lock().len(), source.0.lock().clone()), (0, vec![1, 2]));
+        assert!(store.appended.lock().is_empty());
+        assert_eq!(*source.0.lock(), [1, 2]);
     }
 
     #[tokio::test]
@@ -215,8 +233,10 @@ mod tests {
         let count = IN_FLIGHT_BYTES / (6 + crate::batch::BATCH_OVERHEAD_BYTES);
         let (mut sink, store, source) = sink_with(&vec![1; count]).await;
         assert!(sink.has_room());
+
         sink.send(lease(&source, u64::MAX, 1)).await.unwrap();
         assert!(!sink.has_room());
+
         store.go.notify_one();
         sink.event().await.unwrap();
         assert!(sink.has_room());

@@ -28,11 +28,15 @@ pub(super) struct Declarations {
 impl Declarations {
     /// Returns `None` unless the upstream is known to strip line endings. Other brokers might create one queue per
     /// name.
-    pub(super) fn of(connected: &Connected, destination: &str) -> Option<Self> {
-        let version = connected.rabbitmq_version()?;
+    pub(super) fn of(handshake: &Connected, destination: &str) -> Option<Self> {
+        let broker_version = handshake.rabbitmq_version()?;
+        let strips_line_endings = ((3, 8)..(4, 4)).contains(&broker_version);
         let is_queue = destination.starts_with("/queue/") || !destination.contains('/');
-        let applies = ((3, 8)..(4, 4)).contains(&version) && connected.version == Version::V1_2 && is_queue;
-        applies.then(|| Self { count: 0, used_up: CancellationToken::new() })
+        if !strips_line_endings || handshake.version != Version::V1_2 || !is_queue {
+            return None;
+        }
+
+        Some(Self { count: 0, used_up: CancellationToken::new() })
     }
 
     /// Queues the frames that redeclare the queue. `headers` are the link's SEND headers.
@@ -42,7 +46,8 @@ impl Declarations {
         destination: &str,
         headers: &[(String, String)],
     ) {
-        put_declaration(connection, &self.next_name(destination), headers);
+        let name = self.next_name(destination);
+        put_declaration(connection, &name, headers);
     }
 
     fn next_name(&mut self, destination: &str) -> String {
@@ -50,6 +55,8 @@ impl Declarations {
         if self.count == NAMES_MAX {
             self.used_up.cancel();
         }
+
+        // The suffix is the count in binary, with CR and LF as its digits.
         let line_ends = format!("{:b}", self.count).replace('0', "\r").replace('1', "\n");
         format!("{destination}{line_ends}")
     }
@@ -87,12 +94,14 @@ mod tests {
     async fn each_name_is_new_until_the_session_is_used_up() {
         let mut declarations = declarations("server:RabbitMQ/4.0.5", "a").await.unwrap();
         let mut names = HashSet::from(["a".to_owned()]);
+
         for _ in 0..NAMES_MAX {
             assert!(!declarations.used_up.is_cancelled());
             let name = declarations.next_name("a");
             assert_eq!(name.replace(['\r', '\n'], ""), "a");
             assert!(names.insert(name));
         }
+
         assert!(declarations.used_up.is_cancelled());
     }
 }

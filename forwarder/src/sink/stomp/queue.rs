@@ -9,7 +9,7 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::timeout;
 
-use super::CLOSE_TIMEOUT;
+use super::{CLOSE_TIMEOUT, borrow_headers};
 use crate::fault::{BrokerFault, Fault as _, FaultKind};
 use crate::stomp::{Connection, StompEnd, refusal};
 
@@ -26,8 +26,9 @@ pub async fn declare<S: AsyncRead + AsyncWrite + Unpin>(
     headers: &[(String, String)],
 ) -> Result<(), StompEnd> {
     put_declaration(&mut connection, destination, headers);
+
     match timeout(REFUSED_WITHIN, connection.next()).await {
-        Ok(Err(end)) => Err(end),
+        Ok(Err(error)) => Err(error),
         Ok(Ok(_)) | Err(_) => connection.close(CLOSE_TIMEOUT).await,
     }
 }
@@ -38,8 +39,8 @@ pub(super) fn put_declaration<S: AsyncRead + AsyncWrite + Unpin>(
     destination: &str,
     headers: &[(String, String)],
 ) {
-    let headers = headers.iter().map(|(name, value)| (name.as_str(), value.as_str()));
-    connection.send_aborted(destination, [("persistent", "true")].into_iter().chain(headers));
+    let headers = [("persistent", "true")].into_iter().chain(borrow_headers(headers));
+    connection.send_aborted(destination, headers);
 }
 
 /// The result of looking up an `/amq/queue/` destination.
@@ -62,14 +63,18 @@ pub async fn find<S: AsyncRead + AsyncWrite + Unpin>(
     // but checks first that the queue exists.
     let headers = [("x-stream-offset", "next"), ("prefetch-count", "1"), ("receipt", "found")];
     connection.subscribe(destination, "found", headers.into_iter());
-    match timeout(FOUND_WITHIN, connection.next()).await {
-        Ok(Err(StompEnd::Error(text))) if refusal::is_not_found(&text) => Ok(Found::No),
-        Ok(Err(end)) if end.fault().kind == FaultKind::Broker(BrokerFault::AccessRefused) => {
+
+    let Ok(response) = timeout(FOUND_WITHIN, connection.next()).await else {
+        return Err(StompEnd::Silent(FOUND_WITHIN));
+    };
+
+    match response {
+        Err(StompEnd::Error(text)) if refusal::is_not_found(&text) => Ok(Found::No),
+        Err(error) if error.fault().kind == FaultKind::Broker(BrokerFault::AccessRefused) => {
             Ok(Found::Forbidden)
         }
-        Ok(Ok(_) | Err(StompEnd::Error(_))) => Ok(Found::Yes),
-        Ok(Err(end)) => Err(end),
-        Err(_) => Err(StompEnd::Silent(FOUND_WITHIN)),
+        Ok(_) | Err(StompEnd::Error(_)) => Ok(Found::Yes),
+        Err(error) => Err(error),
     }
 }
 
@@ -81,33 +86,35 @@ mod tests {
     /// Both responses match RabbitMQ 3.10 and 4.0.
     #[tokio::test]
     async fn a_queue_is_declared_by_a_send_that_is_never_committed() {
-        let refusal =
+        let rejection =
             "ERROR\nmessage:precondition_failed\n\nPRECONDITION_FAILED - inequivalent arg 'x-queue-type'\0";
-        for (answer, is_refused) in [("RECEIPT\nreceipt-id:disconnect\n\n\0", false), (refusal, true)] {
+        for (response, is_rejected) in [("RECEIPT\nreceipt-id:disconnect\n\n\0", false), (rejection, true)] {
             let (connection, mut peer) = session(CONNECTED).await;
             let headers = [("x-queue-type".to_owned(), "quorum".to_owned())];
-            let far_end = async {
-                let (begin, send) = (peer.frame().await.unwrap(), peer.frame().await.unwrap());
-                assert_eq!(
-                    (begin.command(), begin.header("transaction")),
-                    ("BEGIN", send.header("transaction"))
-                );
-                assert_eq!((send.command(), send.header("destination")), ("SEND", Some("/queue/graphite")));
+            let broker = async {
+                let begin = peer.frame().await.unwrap();
+                let send = peer.frame().await.unwrap();
+                assert_eq!(begin.command(), "BEGIN");
+                assert_eq!(begin.header("transaction"), send.header("transaction"));
+                assert_eq!(send.command(), "SEND");
+                assert_eq!(send.header("destination"), Some("/queue/graphite"));
                 assert_eq!(send.header("x-queue-type"), Some("quorum"));
+
                 assert_eq!(peer.frame().await.unwrap().command(), "ABORT");
-                if !is_refused {
+                if !is_rejected {
                     assert_eq!(peer.frame().await.unwrap().command(), "DISCONNECT");
                 }
-                peer.say(answer).await;
+                peer.say(response).await;
             };
-            let (declared, ()) = tokio::join!(declare(connection, "/queue/graphite", &headers), far_end);
-            assert_eq!(matches!(declared, Err(StompEnd::Error(_))), is_refused, "{declared:?}");
+
+            let (result, ()) = tokio::join!(declare(connection, "/queue/graphite", &headers), broker);
+            assert_eq!(matches!(result, Err(StompEnd::Error(_))), is_rejected, "{result:?}");
         }
     }
 
     #[tokio::test]
     async fn the_subscribe_response_shows_whether_a_queue_exists() {
-        for (answer, expected) in [
+        for (response, expected) in [
             ("ERROR\nmessage:not_found\n\nNOT_FOUND - no queue 'a' in vhost '/'\0", Found::No),
             (
                 "ERROR\nmessage:precondition_failed\n\nPRECONDITION_FAILED - invalid arg 'x-stream-offset'\0",
@@ -120,7 +127,7 @@ mod tests {
             ),
         ] {
             let (connection, mut peer) = session(CONNECTED).await;
-            peer.say(answer).await;
+            peer.say(response).await;
             assert_eq!(find(connection, "/amq/queue/a").await, Ok(expected));
         }
     }

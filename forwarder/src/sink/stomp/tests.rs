@@ -1,11 +1,13 @@
+//! Tests the sink against a scripted STOMP peer.
+
 use parking_lot::Mutex;
+use tokio::io::DuplexStream;
 
 use super::*;
 use crate::batch::{Batch, Encoding, Epoch, Label, LeaseKey, LeaseOwner, Part};
 use crate::fault::FaultKind;
 use crate::stomp::StompSettings;
 use crate::stomp::peer::{CONNECTED, Peer, Sent, session, session_over};
-use tokio::io::DuplexStream;
 
 type Tested = StompSink<DuplexStream>;
 
@@ -18,17 +20,17 @@ impl LeaseOwner for ReleasedLeases {
     }
 }
 
-fn lease_of(key: u64, body: Vec<u8>, released: &Arc<ReleasedLeases>) -> Lease {
+fn lease_of(key: u64, body: Vec<u8>, releases: &Arc<ReleasedLeases>) -> Lease {
     let raw_bytes = u32::try_from(body.len()).unwrap();
     let part = Part { seq: key, lines: 1, raw_bytes, body: body.into(), plain: None };
-    let label = Label { hops: vec!["us-east".into()], ..Label::new("us-east", Epoch([7; 16])) };
+    let origin = Label { hops: vec!["us-east".into()], ..Label::new("us-east", Epoch([7; 16])) };
     let batch =
-        Batch { label: Some(label), encoding: Encoding::Plain, parts: vec![part], accepted_ms: 1..=2 };
-    Lease::new(LeaseKey(key), batch, released.clone())
+        Batch { label: Some(origin), encoding: Encoding::Plain, parts: vec![part], accepted_ms: 1..=2 };
+    Lease::new(LeaseKey(key), batch, releases.clone())
 }
 
-fn lease(key: u64, released: &Arc<ReleasedLeases>) -> Lease {
-    lease_of(key, format!("a {key} 1\n").into_bytes(), released)
+fn lease(key: u64, releases: &Arc<ReleasedLeases>) -> Lease {
+    lease_of(key, format!("a {key} 1\n").into_bytes(), releases)
 }
 
 fn settings() -> StompSinkSettings {
@@ -56,8 +58,8 @@ async fn sink() -> (Tested, Peer, Arc<ReleasedLeases>) {
 }
 
 async fn receipt(peer: &mut Peer, frame: &Sent) {
-    let answer = format!("RECEIPT\nreceipt-id:{}\n\n\0\n", frame.header("receipt").unwrap());
-    peer.say(answer).await;
+    let response = format!("RECEIPT\nreceipt-id:{}\n\n\0\n", frame.header("receipt").unwrap());
+    peer.say(response).await;
 }
 
 async fn confirmed(sink: &mut Tested) -> u64 {
@@ -75,11 +77,11 @@ async fn sent(
     sink: &mut Tested,
     peer: &mut Peer,
     keys: std::ops::Range<u64>,
-    released: &Arc<ReleasedLeases>,
+    releases: &Arc<ReleasedLeases>,
 ) -> Vec<Sent> {
     let mut frames = Vec::new();
     for key in keys {
-        sink.send(lease(key, released)).await.unwrap();
+        sink.send(lease(key, releases)).await.unwrap();
         frames.push(next_frame(sink, peer).await);
     }
     frames
@@ -94,19 +96,24 @@ async fn next_frame(sink: &mut Tested, peer: &mut Peer) -> Sent {
 
 #[tokio::test]
 async fn ready_batches_with_consecutive_sequence_numbers_share_a_send() {
-    let (mut sink, mut peer, released) = sink().await;
+    let (mut sink, mut peer, releases) = sink().await;
     for key in [1, 2, 3, 5] {
-        sink.send(lease(key, &released)).await.unwrap();
+        sink.send(lease(key, &releases)).await.unwrap();
     }
-    let (first, second) = (next_frame(&mut sink, &mut peer).await, next_frame(&mut sink, &mut peer).await);
-    assert_eq!([&first, &second].map(|frame| frame.header("packetboat-seq")), [Some("1-3"), Some("5-5")]);
+
+    let first = next_frame(&mut sink, &mut peer).await;
+    let second = next_frame(&mut sink, &mut peer).await;
+    assert_eq!(first.header("packetboat-seq"), Some("1-3"));
+    assert_eq!(second.header("packetboat-seq"), Some("5-5"));
     assert_eq!(first.body, b"a 1 1\na 2 1\na 3 1");
+
     receipt(&mut peer, &first).await;
     for key in 1..=3 {
         assert_eq!(confirmed(&mut sink).await, key);
     }
+
     drop(sink);
-    assert_eq!(*released.0.lock(), [5]);
+    assert_eq!(*releases.0.lock(), [5]);
 }
 
 /// An agent would accept a batch that the node's permissions forbid if it shared a SEND with a permitted batch.
@@ -114,21 +121,26 @@ async fn ready_batches_with_consecutive_sequence_numbers_share_a_send() {
 async fn an_agent_gets_each_lease_alone() {
     let (connection, mut peer) = session(CONNECTED).await;
     let mut sink = StompSink::new(connection, StompSinkSettings { is_agent: true, ..settings() });
+
     for key in [1, 2] {
         sink.send(lease(key, &Arc::default())).await.unwrap();
     }
+
     assert_eq!(next_frame(&mut sink, &mut peer).await.header("packetboat-seq"), Some("1-1"));
 }
 
 #[tokio::test]
 async fn an_unreadable_batch_does_not_set_adjacent_batches_aside() {
-    let (mut sink, mut peer, released) = sink().await;
+    let (mut sink, mut peer, releases) = sink().await;
     for key in 1..=3 {
-        let mut batch = lease(key, &released).batch().clone();
+        let mut batch = lease(key, &releases).batch().clone();
         batch.encoding = Encoding::Zstd;
-        batch.parts[0].plain = Some(batch.parts[0].body.clone()).filter(|_| key != 2);
-        sink.send(Lease::new(LeaseKey(key), batch, released.clone())).await.unwrap();
+        if key != 2 {
+            batch.parts[0].plain = Some(batch.parts[0].body.clone());
+        }
+        sink.send(Lease::new(LeaseKey(key), batch, releases.clone())).await.unwrap();
     }
+
     assert!(matches!(sink.event().await, Ok(Event::Refused(lease, _)) if lease.key() == LeaseKey(2)));
     for seqs in ["1-1", "3-3"] {
         assert_eq!(next_frame(&mut sink, &mut peer).await.header("packetboat-seq"), Some(seqs));
@@ -138,15 +150,16 @@ async fn an_unreadable_batch_does_not_set_adjacent_batches_aside() {
 /// Without ANYCAST, Artemis drops metrics while there is no subscriber.
 #[tokio::test]
 async fn a_broker_gets_anycast_unless_the_topology_overrides_it() {
-    let configured = vec![("destination-type".to_owned(), "MULTICAST".to_owned())];
+    let multicast_headers = vec![("destination-type".to_owned(), "MULTICAST".to_owned())];
     for (is_agent, send_headers, expected) in [
         (false, Vec::new(), Some("ANYCAST")),
-        (false, configured, Some("MULTICAST")),
+        (false, multicast_headers, Some("MULTICAST")),
         (true, Vec::new(), None),
     ] {
         let (connection, mut peer) = session(CONNECTED).await;
         let settings = StompSinkSettings { is_agent, send_headers, ..settings() };
         let mut sink = StompSink::new(connection, settings);
+
         let frame = &sent(&mut sink, &mut peer, 1..2, &Arc::default()).await[0];
         assert_eq!(frame.header("destination-type"), expected);
     }
@@ -160,27 +173,31 @@ async fn the_deadline_for_a_receipt_counts_once_the_batch_has_left() {
     use crate::dial::path::tests::{QUEUED_BYTES, narrow_pair, read_slowly};
     use crate::stomp::{Spelling, peer};
 
-    let (near, mut far) = narrow_pair();
-    let path = PathWatch::new(&near, far.local_addr().unwrap()).unwrap();
-    far.write_all(CONNECTED.as_bytes()).unwrap();
+    let (local, mut remote) = narrow_pair();
+    let path = PathWatch::new(&local, remote.local_addr().unwrap()).unwrap();
+    remote.write_all(CONNECTED.as_bytes()).unwrap();
     let connection =
-        Connection::open(near, "mq", &peer::login(), Spelling::AsIs, &StompSettings::default()).await;
+        Connection::open(local, "mq", &peer::login(), Spelling::AsIs, &StompSettings::default()).await;
     let mut sink = StompSink::new(connection.unwrap().over(path), settings());
-    let (progress, notes) = tokio::sync::watch::channel(false);
+
+    let (progress, has_progress) = tokio::sync::watch::channel(false);
     sink.report_to(Progress::new(move || progress.send(true).unwrap()));
     tokio::time::pause();
+
     sink.send(lease_of(1, b"a 1 1\n".repeat(QUEUED_BYTES / 6), &Arc::default())).await.unwrap();
     tokio::select! {
         event = sink.event() => panic!("{event:?}"),
-        () = read_slowly(&mut far) => assert!(*notes.borrow()),
+        () = read_slowly(&mut remote) => assert!(*has_progress.borrow()),
     }
+
     assert!(matches!(sink.event().await, Err(SinkEnd::Silent(_))));
 }
 
 #[tokio::test]
 async fn a_batch_is_a_persistent_send_with_a_receipt() {
-    let (mut sink, mut peer, released) = sink().await;
-    let frame = &sent(&mut sink, &mut peer, 9..10, &released).await[0];
+    let (mut sink, mut peer, releases) = sink().await;
+    let frame = &sent(&mut sink, &mut peer, 9..10, &releases).await[0];
+
     assert_eq!(frame.command(), "SEND");
     for (name, value) in [
         ("destination", "/queue/graphite"),
@@ -199,42 +216,48 @@ async fn a_batch_is_a_persistent_send_with_a_receipt() {
 
 #[tokio::test]
 async fn each_receipt_confirms_its_own_batch_in_any_order() {
-    let (mut sink, mut peer, released) = sink().await;
-    let frames = sent(&mut sink, &mut peer, 0..3, &released).await;
-    for place in [2, 0, 1] {
-        receipt(&mut peer, &frames[place]).await;
-        assert_eq!(confirmed(&mut sink).await, place as u64);
+    let (mut sink, mut peer, releases) = sink().await;
+    let frames = sent(&mut sink, &mut peer, 0..3, &releases).await;
+
+    for index in [2, 0, 1] {
+        receipt(&mut peer, &frames[index]).await;
+        assert_eq!(confirmed(&mut sink).await, index as u64);
     }
     assert_eq!(sink.in_flight.len(), 0);
 }
 
 #[tokio::test]
 async fn an_unknown_or_repeated_receipt_confirms_nothing() {
-    let (mut sink, mut peer, released) = sink().await;
-    let frames = sent(&mut sink, &mut peer, 0..2, &released).await;
+    let (mut sink, mut peer, releases) = sink().await;
+    let frames = sent(&mut sink, &mut peer, 0..2, &releases).await;
     receipt(&mut peer, &frames[0]).await;
     assert_eq!(confirmed(&mut sink).await, 0);
+
     receipt(&mut peer, &frames[0]).await;
     peer.say("RECEIPT\nreceipt-id:99\n\n\0RECEIPT\nreceipt-id:x\n\n\0RECEIPT\nreceipt-id:-1\n\n\0").await;
     drop(peer);
     assert!(matches!(sink.event().await, Err(SinkEnd::Closed(_))));
+
     drop(sink);
-    assert_eq!(*released.0.lock(), [1]);
+    assert_eq!(*releases.0.lock(), [1]);
 }
 
 #[tokio::test]
 async fn the_window_counts_bytes_and_not_batches() {
-    let (mut sink, mut peer, released) = sink().await;
-    let frames = sent(&mut sink, &mut peer, 0..100, &released).await;
+    let (mut sink, mut peer, releases) = sink().await;
+    let frames = sent(&mut sink, &mut peer, 0..100, &releases).await;
     assert!(sink.has_room());
+
     for frame in &frames {
         receipt(&mut peer, frame).await;
         confirmed(&mut sink).await;
     }
-    let large = || [vec![b'a'; 60_000], b"\n".to_vec()].concat();
-    sink.send(lease_of(7, large(), &released)).await.unwrap();
+
+    let large_body = || [vec![b'a'; 60_000], b"\n".to_vec()].concat();
+    sink.send(lease_of(7, large_body(), &releases)).await.unwrap();
     assert!(sink.has_room());
-    sink.send(lease_of(8, large(), &released)).await.unwrap();
+
+    sink.send(lease_of(8, large_body(), &releases)).await.unwrap();
     assert_eq!(next_frame(&mut sink, &mut peer).await.body.len(), 60_000);
     assert!(!sink.has_room());
 }
@@ -242,50 +265,60 @@ async fn the_window_counts_bytes_and_not_batches() {
 #[tokio::test]
 async fn a_receipt_read_while_sending_is_reported_afterwards() {
     let (connection, mut peer) = session_over(1000, CONNECTED, &StompSettings::default()).await.unwrap();
-    let (mut sink, released) = (StompSink::new(connection, settings()), Arc::default());
-    let frames = sent(&mut sink, &mut peer, 0..1, &released).await;
-    let large = [vec![b'a'; 2 * OUTBOX_LOW_BYTES], b"\n".to_vec()].concat();
-    let read_on = async {
+    let mut sink = StompSink::new(connection, settings());
+    let releases = Arc::default();
+    let frames = sent(&mut sink, &mut peer, 0..1, &releases).await;
+
+    let large_body = [vec![b'a'; 2 * OUTBOX_LOW_BYTES], b"\n".to_vec()].concat();
+    let keep_reading = async {
         receipt(&mut peer, &frames[0]).await;
         tokio::io::copy(&mut peer.stream, &mut tokio::io::sink()).await
     };
     tokio::select! {
-        sent = sink.send(lease_of(1, large, &released)) => sent.unwrap(),
-        end = read_on => panic!("{end:?}"),
+        result = sink.send(lease_of(1, large_body, &releases)) => result.unwrap(),
+        result = keep_reading => panic!("{result:?}"),
     }
+
     assert_eq!(confirmed(&mut sink).await, 0);
     assert_eq!(sink.in_flight.len(), 1);
 }
 
 #[tokio::test(start_paused = true)]
 async fn the_deadline_runs_from_the_last_receipt() {
-    let (mut sink, mut peer, released) = sink().await;
+    let (mut sink, mut peer, releases) = sink().await;
+
     // The deadline does not run while nothing is in flight.
     assert!(tokio::time::timeout(Duration::from_secs(500), sink.event()).await.is_err());
+
     let start = Instant::now();
-    let frames = sent(&mut sink, &mut peer, 0..2, &released).await;
-    let late = async {
+    let frames = sent(&mut sink, &mut peer, 0..2, &releases).await;
+    let late_receipt = async {
         tokio::time::sleep(Duration::from_secs(50)).await;
         receipt(&mut peer, &frames[0]).await;
     };
-    tokio::join!(late, confirmed(&mut sink));
+    tokio::join!(late_receipt, confirmed(&mut sink));
+
     assert_eq!(sink.event().await.unwrap_err(), SinkEnd::Silent(RECEIPT_DEADLINE));
     assert_eq!(start.elapsed().as_secs(), 110);
+
     drop(sink);
-    assert_eq!(*released.0.lock(), [1]);
+    assert_eq!(*releases.0.lock(), [1]);
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_peer_that_stops_reading_counts_as_silent() {
     let (connection, _peer) = session_over(1000, CONNECTED, &StompSettings::default()).await.unwrap();
-    let (mut sink, released) = (StompSink::new(connection, settings()), Arc::default());
-    let large = [vec![b'a'; 200_000], b"\n".to_vec()].concat();
-    sink.send(lease_of(1, large, &released)).await.unwrap();
+    let mut sink = StompSink::new(connection, settings());
+    let releases = Arc::default();
+    let large_body = [vec![b'a'; 200_000], b"\n".to_vec()].concat();
+
+    sink.send(lease_of(1, large_body, &releases)).await.unwrap();
     assert!(!sink.has_room());
     assert!(matches!(sink.event().await, Err(SinkEnd::Silent(_))));
-    assert!(matches!(sink.send(lease(2, &released)).await, Err(SinkEnd::Silent(_))));
+    assert!(matches!(sink.send(lease(2, &releases)).await, Err(SinkEnd::Silent(_))));
+
     drop(sink);
-    assert_eq!(*released.0.lock(), [2, 1]);
+    assert_eq!(*releases.0.lock(), [2, 1]);
 }
 
 #[tokio::test(start_paused = true)]
@@ -298,11 +331,13 @@ async fn a_peer_without_heartbeats_counts_as_silent() {
 
 #[tokio::test]
 async fn receipts_before_the_end_are_confirmed_first() {
-    let (mut sink, mut peer, released) = sink().await;
-    let frames = sent(&mut sink, &mut peer, 0..2, &released).await;
+    let (mut sink, mut peer, releases) = sink().await;
+    let frames = sent(&mut sink, &mut peer, 0..2, &releases).await;
+
     receipt(&mut peer, &frames[1]).await;
     peer.say("ERROR\nmessage:queue is full\n\n\0").await;
     assert_eq!(confirmed(&mut sink).await, 1);
+
     // The broker leaves the connection open, but the sink has ended.
     for _ in 0..2 {
         assert_eq!(
@@ -311,20 +346,23 @@ async fn receipts_before_the_end_are_confirmed_first() {
         );
     }
     assert!(!sink.has_room());
+
     drop(sink);
-    assert_eq!(*released.0.lock(), [0]);
+    assert_eq!(*releases.0.lock(), [0]);
 }
 
 #[tokio::test]
 async fn only_an_unreadable_batch_is_rejected() {
-    let (mut sink, mut peer, released) = sink().await;
-    let mut broken = lease(3, &released).batch().clone();
-    broken.encoding = Encoding::Zstd;
-    sink.send(Lease::new(LeaseKey(3), broken, released.clone())).await.unwrap();
-    let Ok(Event::Refused(refused, reason)) = sink.event().await else { panic!() };
-    assert_eq!(refused.end(), LeaseKey(3));
+    let (mut sink, mut peer, releases) = sink().await;
+    let mut corrupt_batch = lease(3, &releases).batch().clone();
+    corrupt_batch.encoding = Encoding::Zstd;
+
+    sink.send(Lease::new(LeaseKey(3), corrupt_batch, releases.clone())).await.unwrap();
+    let Ok(Event::Refused(rejected_lease, reason)) = sink.event().await else { panic!() };
+    assert_eq!(rejected_lease.end(), LeaseKey(3));
     assert!(reason.contains("does not decode"), "{reason}");
-    let frames = sent(&mut sink, &mut peer, 4..5, &released).await;
+
+    let frames = sent(&mut sink, &mut peer, 4..5, &releases).await;
     receipt(&mut peer, &frames[0]).await;
     assert_eq!(confirmed(&mut sink).await, 4);
 }
@@ -332,43 +370,49 @@ async fn only_an_unreadable_batch_is_rejected() {
 /// RabbitMQ 4.4 does not respond to a SEND that its queue rejects. Receipts for other SENDs keep the session alive.
 #[tokio::test(start_paused = true)]
 async fn an_unconfirmed_send_is_repeated_once_a_much_later_one_is_confirmed() {
-    let (mut sink, mut peer, released) = sink().await;
-    let unanswered = sent(&mut sink, &mut peer, 0..1, &released).await;
+    let (mut sink, mut peer, releases) = sink().await;
+    let unconfirmed_frames = sent(&mut sink, &mut peer, 0..1, &releases).await;
+
     for key in 1..3 {
         tokio::time::advance(Duration::from_secs(30)).await;
-        let later = sent(&mut sink, &mut peer, key..key + 1, &released).await;
-        receipt(&mut peer, &later[0]).await;
+        let later_frames = sent(&mut sink, &mut peer, key..key + 1, &releases).await;
+        receipt(&mut peer, &later_frames[0]).await;
         assert_eq!(confirmed(&mut sink).await, key);
     }
+
     let Ok(Event::Lost { mut leases, may_be_at_fault: false }) = sink.event().await else { panic!() };
     let lease = leases.remove(0);
     assert_eq!(lease.key(), LeaseKey(0));
+
     sink.send(lease).await.unwrap();
-    let again = next_frame(&mut sink, &mut peer).await;
-    receipt(&mut peer, &unanswered[0]).await;
-    receipt(&mut peer, &again).await;
+    let resent_frame = next_frame(&mut sink, &mut peer).await;
+    receipt(&mut peer, &unconfirmed_frames[0]).await;
+    receipt(&mut peer, &resent_frame).await;
     assert_eq!(confirmed(&mut sink).await, 0, "only the receipt of the second SEND confirms");
 }
 
 /// An agent rejects a batch in its RECEIPT, and the session continues.
 #[tokio::test]
 async fn a_receipt_that_rejects_a_batch_confirms_nothing() {
-    let (mut sink, mut peer, released) = sink().await;
-    let frames = sent(&mut sink, &mut peer, 0..2, &released).await;
-    let refused = frames[0].header("receipt").unwrap();
-    peer.say(format!("RECEIPT\nreceipt-id:{refused}\npacketboat-refused:a loop\n\n\0")).await;
+    let (mut sink, mut peer, releases) = sink().await;
+    let frames = sent(&mut sink, &mut peer, 0..2, &releases).await;
+
+    let receipt_id = frames[0].header("receipt").unwrap();
+    peer.say(format!("RECEIPT\nreceipt-id:{receipt_id}\npacketboat-refused:a loop\n\n\0")).await;
     let Ok(Event::Refused(lease, reason)) = sink.event().await else { panic!() };
-    assert_eq!((lease.end(), reason.as_str()), (LeaseKey(0), "a loop"));
+    assert_eq!(lease.end(), LeaseKey(0));
+    assert_eq!(reason, "a loop");
     receipt(&mut peer, &frames[1]).await;
     assert_eq!(confirmed(&mut sink).await, 1);
 }
 
 #[tokio::test]
 async fn a_sink_with_nothing_in_flight_sends_disconnect() {
-    let (mut sink, mut peer, released) = sink().await;
-    let frames = sent(&mut sink, &mut peer, 0..1, &released).await;
+    let (mut sink, mut peer, releases) = sink().await;
+    let frames = sent(&mut sink, &mut peer, 0..1, &releases).await;
     receipt(&mut peer, &frames[0]).await;
     confirmed(&mut sink).await;
+
     let ((), frames) = tokio::join!(sink.close(), peer.confirm_all());
     assert_eq!(frames.iter().map(Sent::command).collect::<Vec<_>>(), ["DISCONNECT"]);
 }
@@ -377,6 +421,7 @@ async fn a_sink_with_nothing_in_flight_sends_disconnect() {
 async fn the_wait_for_the_receipt_of_disconnect_is_short() {
     let (sink, mut peer, _) = sink().await;
     let start = Instant::now();
+
     sink.close().await;
     assert_eq!(start.elapsed(), CLOSE_TIMEOUT);
     assert_eq!(peer.frame().await.unwrap().command(), "DISCONNECT");
@@ -384,21 +429,24 @@ async fn the_wait_for_the_receipt_of_disconnect_is_short() {
 
 #[tokio::test]
 async fn with_outstanding_receipts_no_disconnect_is_sent() {
-    let (mut sink, mut peer, released) = sink().await;
-    sent(&mut sink, &mut peer, 0..2, &released).await;
+    let (mut sink, mut peer, releases) = sink().await;
+    sent(&mut sink, &mut peer, 0..2, &releases).await;
+
     sink.close().await;
-    let mut sorted = released.0.lock().clone();
-    sorted.sort_unstable();
-    assert_eq!(sorted, [0, 1]);
+
+    let mut released_keys = releases.0.lock().clone();
+    released_keys.sort_unstable();
+    assert_eq!(released_keys, [0, 1]);
     assert!(peer.frame().await.is_none());
 }
 
 #[tokio::test]
 async fn a_cancelled_wait_loses_nothing() {
-    let (mut sink, mut peer, released) = sink().await;
-    let frames = sent(&mut sink, &mut peer, 0..3, &released).await;
+    let (mut sink, mut peer, releases) = sink().await;
+    let frames = sent(&mut sink, &mut peer, 0..3, &releases).await;
+
     let mut keys = Vec::new();
-    let talk = async {
+    let send_receipts = async {
         for frame in &frames {
             for byte in format!("RECEIPT\nreceipt-id:{}\n\n\0\n", frame.header("receipt").unwrap()).bytes() {
                 peer.say([byte]).await;
@@ -406,7 +454,7 @@ async fn a_cancelled_wait_loses_nothing() {
             }
         }
     };
-    let listen = async {
+    let collect_events = async {
         while keys.len() < 3 {
             tokio::select! {
                 biased;
@@ -418,23 +466,30 @@ async fn a_cancelled_wait_loses_nothing() {
             }
         }
     };
-    tokio::join!(talk, listen);
+
+    tokio::join!(send_receipts, collect_events);
     assert_eq!(keys, [0, 1, 2]);
 }
 
 #[tokio::test]
 async fn agents_and_brokers_get_each_health_report_once() {
     let reports = tokio::sync::watch::Sender::default();
-    let news = NewsFeed::of(&reports);
-    let waiting = Some(wire::Waiting { lines: 12, oldest: crate::Wall(7000) });
-    reports.send_replace(wire::News { waiting, clock: Some(crate::Wall(9000)), health: Some("{}".into()) });
+    let status_feed = NewsFeed::of(&reports);
+    let backlog = Some(wire::Waiting { lines: 12, oldest: crate::Wall(7000) });
+    reports.send_replace(wire::News {
+        waiting: backlog,
+        clock: Some(crate::Wall(9000)),
+        health: Some("{}".into()),
+    });
+
     for is_agent in [true, false] {
         let (connection, mut peer) = session(CONNECTED).await;
-        let settings = StompSinkSettings { is_agent, news: news.clone(), ..settings() };
+        let settings = StompSinkSettings { is_agent, news: status_feed.clone(), ..settings() };
         let mut sink = StompSink::new(connection, settings);
+
         let frames = sent(&mut sink, &mut peer, 0..2, &Arc::default()).await;
-        let told: Vec<_> = frames.iter().map(|frame| frame.header("packetboat-waiting")).collect();
-        assert_eq!(told, [Some("12\\c7000"), None], "is_agent: {is_agent}");
+        let backlog_headers: Vec<_> = frames.iter().map(|frame| frame.header("packetboat-waiting")).collect();
+        assert_eq!(backlog_headers, [Some("12\\c7000"), None], "is_agent: {is_agent}");
         assert_eq!(frames[0].header("packetboat-health"), Some("e30"), "`{{}}` in base64");
         assert_eq!(frames[0].header("packetboat-clock"), Some("9000"));
     }

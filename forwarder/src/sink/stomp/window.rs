@@ -16,6 +16,11 @@ const MEAN_OF: u32 = 4;
 const SLOW_MEAN_OF: u32 = 1024;
 /// A longer round-trip time indicates a low-bandwidth path, which one batch saturates.
 const ROUND_TRIP_MAX: Duration = Duration::from_secs(2);
+/// With at most this many bytes in flight, a receipt measures the path rather than our own queue.
+const MAX_UNQUEUED_BYTES: usize = 2 * FIRST_BYTES;
+/// The queueing delay allowed per lane. The backlog yields first under congestion.
+const MAX_FRESH_QUEUE_DELAY: Duration = Duration::from_millis(800);
+const MAX_BACKLOG_QUEUE_DELAY: Duration = Duration::from_millis(200);
 
 /// The window of one lane. Clones share it, so it outlives a session.
 #[derive(Debug, Clone)]
@@ -33,9 +38,13 @@ struct Measured {
 impl LaneWindow {
     /// Creates the window for `lane`. A link with strict ordering uses the fresh lane's window.
     pub fn new(lane: Lane) -> Self {
-        // The backlog yields first under congestion.
-        let queued_max = Duration::from_millis(if lane == Lane::Fresh { 800 } else { 200 });
-        Self(Arc::new(Mutex::new(Measured { window: Window::default(), round_trip: None, queued_max })))
+        let max_queue_delay = match lane {
+            Lane::Fresh => MAX_FRESH_QUEUE_DELAY,
+            Lane::Backlog => MAX_BACKLOG_QUEUE_DELAY,
+        };
+
+        let state = Measured { window: Window::default(), round_trip: None, queued_max: max_queue_delay };
+        Self(Arc::new(Mutex::new(state)))
     }
 
     /// The window size. It always fits a full batch, because a message cannot be split.
@@ -43,20 +52,22 @@ impl LaneWindow {
         self.0.lock().window.bytes().max(FIRST_BYTES)
     }
 
-    pub(super) fn answered(&self, answer: Answer) {
-        let mut measured = self.0.lock();
-        let took = answer.took.min(ROUND_TRIP_MAX);
-        let before = measured.round_trip.unwrap_or(took);
-        let round_trip = if answer.in_flight <= 2 * FIRST_BYTES {
-            (before * (MEAN_OF - 1) + took) / MEAN_OF
+    pub(super) fn answered(&self, sample: Answer) {
+        let mut state = self.0.lock();
+        let latency = sample.took.min(ROUND_TRIP_MAX);
+        let estimate = state.round_trip.unwrap_or(latency);
+
+        let round_trip = if sample.in_flight <= MAX_UNQUEUED_BYTES {
+            (estimate * (MEAN_OF - 1) + latency) / MEAN_OF
         } else {
             // With a large window, slow receipts reflect our own queueing. Counting that as path latency would let the
             // window grow without bound.
-            before - before.saturating_sub(took) / SLOW_MEAN_OF
+            estimate - estimate.saturating_sub(latency) / SLOW_MEAN_OF
         };
-        measured.round_trip = Some(round_trip);
-        let allowed = round_trip + measured.queued_max;
-        measured.window.answered(answer, allowed);
+        state.round_trip = Some(round_trip);
+
+        let target_latency = round_trip + state.queued_max;
+        state.window.answered(sample, target_latency);
     }
 
     /// Resets the window to its initial size after the next hop has timed out.
@@ -73,49 +84,64 @@ mod tests {
 
     const BATCH: usize = 60_000;
 
-    /// Sends batches of `bytes` over a path with transmission time `each` and latency `trip`. Returns the number
-    /// delivered in a minute and the latency of the last batch.
-    fn carry(bytes: usize, each: Duration, trip: Duration) -> (u32, Duration) {
+    /// Sends batches of `bytes` over a path that needs `send_time` to transmit each. Returns the number delivered in a
+    /// minute and the latency of the last batch.
+    fn carry(bytes: usize, send_time: Duration, round_trip: Duration) -> (u32, Duration) {
         let window = LaneWindow::new(Lane::Backlog);
-        let (mut now, mut free_at, mut arrived) = (Duration::ZERO, Duration::ZERO, 0);
+        let mut now = Duration::ZERO;
+        let mut path_free_at = Duration::ZERO;
+        let mut deliveries = 0;
         let mut in_flight = VecDeque::new();
+
         loop {
             while in_flight.len() * bytes < window.bytes() {
-                free_at = free_at.max(now) + each;
-                in_flight.push_back((now, free_at + trip, (in_flight.len() + 1) * bytes));
+                path_free_at = path_free_at.max(now) + send_time;
+                in_flight.push_back((now, path_free_at + round_trip, (in_flight.len() + 1) * bytes));
             }
-            let (sent, receipt, in_flight) = in_flight.pop_front().unwrap();
-            (now, arrived) = (receipt, arrived + 1);
-            window.answered(Answer { bytes, in_flight, took: now - sent });
+
+            let (sent_at, receipt_at, bytes_in_flight) = in_flight.pop_front().unwrap();
+            now = receipt_at;
+            deliveries += 1;
+
+            let latency = now - sent_at;
+            window.answered(Answer { bytes, in_flight: bytes_in_flight, took: latency });
             if now >= Duration::from_secs(60) {
-                return (arrived, now - sent);
+                return (deliveries, latency);
             }
         }
     }
 
     #[test]
     fn any_path_is_saturated_without_a_long_queue() {
-        for (bytes, each_us, trip_ms) in
+        for (bytes, send_time_us, round_trip_ms) in
             [(BATCH, 50_000, 100), (BATCH, 1000, 90), (600, 100, 300), (600, 5000, 1)]
         {
-            let (each, trip) = (Duration::from_micros(each_us), Duration::from_millis(trip_ms));
-            let (arrived, took) = carry(bytes, each, trip);
-            assert!(each * arrived > Duration::from_secs(57), "{arrived} of {bytes} bytes");
-            assert!(took < trip + Duration::from_millis(1500), "{took:?} for {bytes} bytes");
+            let send_time = Duration::from_micros(send_time_us);
+            let round_trip = Duration::from_millis(round_trip_ms);
+
+            let (deliveries, latency) = carry(bytes, send_time, round_trip);
+
+            assert!(send_time * deliveries > Duration::from_secs(57), "{deliveries} of {bytes} bytes");
+            assert!(latency < round_trip + Duration::from_millis(1500), "{latency:?} for {bytes} bytes");
         }
     }
 
     /// One fsync covers all batches that arrived before it. One in ten is quick.
     #[test]
     fn uneven_fsync_latency_is_not_mistaken_for_queueing() {
-        let (window, mut arrived) = (LaneWindow::new(Lane::Backlog), 0);
+        let window = LaneWindow::new(Lane::Backlog);
+        let mut deliveries = 0;
+
         for fsync in 0..600 {
-            let took = Duration::from_millis(if fsync % 10 == 0 { 5 } else { 400 });
+            let latency = Duration::from_millis(if fsync % 10 == 0 { 5 } else { 400 });
             for batch in 1..=window.bytes().div_ceil(BATCH) {
-                window.answered(Answer { bytes: BATCH, in_flight: batch * BATCH, took });
-                arrived += usize::from(fsync >= 300);
+                window.answered(Answer { bytes: BATCH, in_flight: batch * BATCH, took: latency });
+                if fsync >= 300 {
+                    deliveries += 1;
+                }
             }
         }
-        assert!(arrived > 300 * 10, "{arrived}");
+
+        assert!(deliveries > 300 * 10, "{deliveries}");
     }
 }

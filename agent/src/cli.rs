@@ -42,10 +42,15 @@ use crate::cli::one_line::OneLine;
 use crate::cli::status::check::{State, Verdict};
 use crate::status::RELEASE;
 
+const EXIT_FAILURE: u8 = 1;
+/// The exit code for a usage error, which clap also uses.
+const EXIT_USAGE: u8 = 2;
 /// `EX_CONFIG` from sysexits.h. systemd does not restart the service after this exit code.
 const WRONG_TOPOLOGY: u8 = 78;
 /// The topology file used by the systemd units, and the default for `-t`.
 const TOPOLOGY: &str = "/etc/packetboat/topology.yaml";
+/// The parent of each node's default directory. systemd creates the state directories here.
+const STATE_ROOT_DIR: &str = "/var/lib/packetboat";
 /// Maximum number of worker threads in an agent.
 const WORKERS_MAX: usize = 4;
 
@@ -113,7 +118,7 @@ impl Command {
 
 /// Loads a topology. On failure, returns all its validation errors.
 fn load(file: &Path) -> Result<Mesh, Failure> {
-    Topology::load(file).map_err(|faults| Failure::Topology(faults.to_string()))
+    Topology::load(file).map_err(|errors| Failure::Topology(errors.to_string()))
 }
 
 /// Runs `node` on `runtime` until SIGTERM or SIGINT, then shuts it down gracefully. A second signal aborts the
@@ -125,16 +130,18 @@ fn until_told_to_stop<T>(
     runtime.enable_all().build()?.block_on(async {
         let stop = CancellationToken::new();
         let mut signals = StopSignals::new()?;
-        let mut running = pin!(node(stop.clone()));
+        let mut node_task = pin!(node(stop.clone()));
+
         tokio::select! {
-            ended = &mut running => return ended,
+            result = &mut node_task => return result,
             () = signals.next() => {
                 tracing::info!("stopping: committing received metrics and waiting for outstanding receipts");
                 stop.cancel();
             }
         }
+
         tokio::select! {
-            ended = running => ended,
+            result = node_task => result,
             () = signals.next() => anyhow::bail!("received a second signal; stopped immediately"),
         }
     })
@@ -177,8 +184,8 @@ enum Failure {
 }
 
 impl Failure {
-    fn wrong_node(file: &Path, missing: &NoSuchNode) -> Self {
-        Self::Topology(format!("{}: {missing}", file.display()))
+    fn wrong_node(file: &Path, error: &NoSuchNode) -> Self {
+        Self::Topology(format!("{}: {error}", file.display()))
     }
 }
 
@@ -191,8 +198,11 @@ impl<E: Into<anyhow::Error>> From<E> for Failure {
 /// Parses a command line without running it, to test the examples in the manual. The first word is the program name.
 #[cfg(feature = "probe")]
 pub fn check_arguments(words: &[String]) -> Result<(), String> {
-    let error = Arguments::try_parse_from(words).err().filter(clap::Error::use_stderr);
-    error.map_or(Ok(()), |error| Err(error.to_string()))
+    match Arguments::try_parse_from(words) {
+        Err(error) if error.use_stderr() => Err(error.to_string()),
+        // clap also returns `--help` and `--version` as errors.
+        _ => Ok(()),
+    }
 }
 
 /// Parses the arguments, runs the command, and reports any error.
@@ -201,17 +211,20 @@ pub fn main() -> ExitCode {
         Ok(arguments) => arguments,
         // Nagios would interpret exit code 2 (usage error) as CRITICAL.
         Err(error) if error.use_stderr() && std::env::args_os().any(|word| word == "--check") => {
-            let text = error.to_string();
-            let words = text.split("\n\n").take(1).flat_map(str::split_whitespace);
-            return Verdict::new(State::Unknown, Vec::from_iter(words).join(" ")).print();
+            let message = error.to_string();
+            let first_paragraph = message.split("\n\n").next().unwrap_or_default();
+            let words: Vec<_> = first_paragraph.split_whitespace().collect();
+            return Verdict::new(State::Unknown, words.join(" ")).print();
         }
         Err(error) => error.exit(),
     };
+
     allow_all_files();
     if !arguments.command.has_own_log() {
         log::to_stderr("info");
     }
-    let done = match arguments.command {
+
+    let result = match arguments.command {
         #[cfg(feature = "demo")]
         Command::Demo(arguments) => return demo::run(&arguments),
         Command::Agent(arguments) => node::agent(&arguments),
@@ -234,11 +247,12 @@ pub fn main() -> ExitCode {
         Command::Passcode => passcode::run(),
         Command::Completions(arguments) => ignore_broken_pipe(completions::run(&arguments)),
     };
-    match done {
+
+    match result {
         Ok(()) => ExitCode::SUCCESS,
-        Err(Failure::Topology(faults)) => print_error(&faults, WRONG_TOPOLOGY),
+        Err(Failure::Topology(errors)) => print_error(&errors, WRONG_TOPOLOGY),
         Err(Failure::Other(error)) => {
-            print_error(&format!("packetboat: {}", OneLine(format_args!("{error:#}"))), 1)
+            print_error(&format!("packetboat: {}", OneLine(format_args!("{error:#}"))), EXIT_FAILURE)
         }
     }
 }
@@ -252,11 +266,11 @@ fn allow_all_files() {
 }
 
 /// Treats a closed pipe as success. A reader such as `head` closes the pipe once it has read enough.
-fn ignore_broken_pipe(done: Result<(), Failure>) -> Result<(), Failure> {
-    done.or_else(|failure| match failure {
-        Failure::Other(error) if error.chain().any(is_broken_pipe) => Ok(()),
-        failure => Err(failure),
-    })
+fn ignore_broken_pipe(result: Result<(), Failure>) -> Result<(), Failure> {
+    match result {
+        Err(Failure::Other(error)) if error.chain().any(is_broken_pipe) => Ok(()),
+        other => other,
+    }
 }
 
 fn is_broken_pipe(error: &(dyn std::error::Error + 'static)) -> bool {

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use anyhow::{Result, anyhow, bail};
 use clap::Args;
-use forwarder::LinkState;
 use forwarder::humanize::{ShellWord, grouped};
+use forwarder::{LinkState, Wall};
 use serde::de::DeserializeOwned;
 use spool::{DropReason, Loss, is_owned};
 use tokio::time::{Instant, sleep};
@@ -18,7 +18,7 @@ use crate::cli::spool::ask_agent;
 use crate::cli::status::problems::problem_paragraphs;
 use crate::cli::status::screen::Screen;
 use crate::cli::{Failure, TOPOLOGY, load};
-use crate::delivery::watermark::{Unverified, UnverifiedReason};
+use crate::delivery::watermark::UnverifiedReason;
 use crate::node::admin::{AdminCommand, covers};
 use crate::node::control::Request;
 use crate::status::Status;
@@ -72,29 +72,36 @@ pub(super) fn drain(DrainArguments { agent, cancel, timeout }: &DrainArguments) 
     run(async {
         if *cancel {
             let (status, _) = agent.apply(&dir, AdminCommand::CancelDrain).await?;
-            return Ok(writeln!(io::stdout(), "agent {} is accepting metrics again", status.name)?);
+            writeln!(io::stdout(), "agent {} is accepting metrics again", status.name)?;
+            return Ok(());
         }
-        let (status, lasts) = agent.apply(&dir, AdminCommand::Drain).await?;
-        let undo = format!("packetboat drain --cancel --dir {}", ShellWord::path(&dir));
+
+        let (status, persistence) = agent.apply(&dir, AdminCommand::Drain).await?;
+        let undo_command = format!("packetboat drain --cancel --dir {}", ShellWord::path(&dir));
         writeln!(
             io::stdout(),
-            "agent {} stopped accepting metrics ({lasts}); to undo, run `{undo}`",
+            "agent {} stopped accepting metrics ({persistence}); to undo, run `{undo_command}`",
             status.name
         )?;
+
         let status = wait_until_empty(&dir, status, *timeout).await?;
-        Ok(writeln!(io::stdout(), "{}", farewell(&status)?)?)
+        writeln!(io::stdout(), "{}", farewell(&status)?)?;
+        Ok(())
     })
 }
 
 pub(super) fn pause(LinkArguments { link, agent }: &LinkArguments) -> Result<(), Failure> {
     let dir = agent.dir()?;
     run(async {
-        let (Status { name, .. }, lasts) = agent.apply(&dir, AdminCommand::Pause(link.clone())).await?;
-        let undo = format!("packetboat resume {} --dir {}", ShellWord::of(link), ShellWord::path(&dir));
-        Ok(writeln!(
+        let (Status { name, .. }, persistence) = agent.apply(&dir, AdminCommand::Pause(link.clone())).await?;
+        let undo_command =
+            format!("packetboat resume {} --dir {}", ShellWord::of(link), ShellWord::path(&dir));
+
+        writeln!(
             io::stdout(),
-            "link {link} of {name} is paused ({lasts}); metrics are queued until you run `{undo}`"
-        )?)
+            "link {link} of {name} is paused ({persistence}); metrics are queued until you run `{undo_command}`"
+        )?;
+        Ok(())
     })
 }
 
@@ -102,7 +109,8 @@ pub(super) fn resume(LinkArguments { link, agent }: &LinkArguments) -> Result<()
     let dir = agent.dir()?;
     run(async {
         let (Status { name, .. }, _) = agent.apply(&dir, AdminCommand::Resume(link.clone())).await?;
-        Ok(writeln!(io::stdout(), "link {link} of {name} has resumed")?)
+        writeln!(io::stdout(), "link {link} of {name} has resumed")?;
+        Ok(())
     })
 }
 
@@ -116,18 +124,21 @@ impl AgentArguments {
         if let Some(dir) = &self.dir {
             return Ok(dir.clone());
         }
+
         let mesh = load(&self.topology)?;
         if let Some(name) = &self.node {
-            let agent = mesh.agent(name).map_err(|missing| Failure::wrong_node(&self.topology, &missing))?;
+            let agent = mesh.agent(name).map_err(|error| Failure::wrong_node(&self.topology, &error))?;
             return Ok(agent.spool.dir.clone());
         }
-        let mut here: Vec<_> = mesh.agents.iter().filter(|agent| may_run(&agent.spool.dir)).collect();
-        let names = here.iter().map(|agent| &*agent.name).collect::<Vec<_>>().join(", ");
+
+        let mut local_agents: Vec<_> = mesh.agents.iter().filter(|agent| may_run(&agent.spool.dir)).collect();
+        let names = local_agents.iter().map(|agent| &*agent.name).collect::<Vec<_>>().join(", ");
         // Agents on different hosts may have the same directory.
-        here.sort_by_key(|agent| &agent.spool.dir);
-        here.dedup_by_key(|agent| &agent.spool.dir);
-        match *here {
-            [only] => Ok(only.spool.dir.clone()),
+        local_agents.sort_by_key(|agent| &agent.spool.dir);
+        local_agents.dedup_by_key(|agent| &agent.spool.dir);
+
+        match *local_agents {
+            [agent] => Ok(agent.spool.dir.clone()),
             [] => Err(anyhow!("no agent from {} is running on this host", self.topology.display()).into()),
             _ => {
                 Err(anyhow!("several agents are running on this host; pass --node with one of {names}")
@@ -142,30 +153,35 @@ impl AgentArguments {
         if !may_run(dir) {
             bail!("no agent is running with spool {}; start it first", dir.display());
         }
+
         // Agents on different hosts may have the same directory.
         let Status { name, .. } = ask(dir, &Request::Status).await?;
-        if let Some(node) = self.node.as_ref().filter(|node| **node != name) {
+        if let Some(node) = &self.node
+            && *node != name
+        {
             bail!(
                 "{} belongs to agent {name} on this host; run the command on the host of {node}",
                 dir.display()
             );
         }
-        let forgotten: Option<String> = ask(dir, &Request::Steer(command.clone())).await?;
-        if let Some(why) = &forgotten {
+
+        let save_error: Option<String> = ask(dir, &Request::Steer(command.clone())).await?;
+        if let Some(error) = &save_error {
             writeln!(
                 io::stderr(),
-                "warning: this change will not survive a restart because it cannot be saved in {}: {why}",
+                "warning: this change will not survive a restart because it cannot be saved in {}: {error}",
                 dir.display()
             )?;
         }
+
+        let persistence =
+            if save_error.is_some() { "until the agent restarts" } else { "persists across restarts" };
+
         let deadline = Instant::now() + ANSWER_TIME;
         loop {
             let status = next_status(dir).await?;
             if is_in_force(&command, &status) {
-                return Ok((
-                    status,
-                    if forgotten.is_some() { "until the agent restarts" } else { "persists across restarts" },
-                ));
+                return Ok((status, persistence));
             }
             if Instant::now() >= deadline {
                 bail!(
@@ -183,15 +199,16 @@ pub(super) fn may_run(dir: &Path) -> bool {
 }
 
 fn is_in_force(command: &AdminCommand, status: &Status) -> bool {
-    let all_are = |name: &str, is_paused| {
+    let all_links_match = |name: &str, is_paused| {
         let mut links = status.links.iter().filter(|link| covers(name, &link.name));
         links.all(|link| (link.state == LinkState::Paused) == is_paused)
     };
+
     match command {
         AdminCommand::Drain => status.draining_since_ms.is_some(),
         AdminCommand::CancelDrain => status.draining_since_ms.is_none(),
-        AdminCommand::Pause(name) => all_are(name, true),
-        AdminCommand::Resume(name) => all_are(name, false),
+        AdminCommand::Pause(name) => all_links_match(name, true),
+        AdminCommand::Resume(name) => all_links_match(name, false),
     }
 }
 
@@ -200,13 +217,17 @@ pub(super) async fn ask<T: DeserializeOwned>(dir: &Path, request: &Request) -> R
     let deadline = Instant::now() + ANSWER_TIME;
     loop {
         match ask_agent(dir, request) {
-            Ok(Some(answer)) => return Ok(answer),
-            Err(error) if !error.chain().any(<dyn std::error::Error>::is::<io::Error>) => return Err(error),
+            Ok(Some(response)) => return Ok(response),
+            Err(error) if !is_io_error(&error) => return Err(error),
             _ if Instant::now() < deadline => sleep(POLL_EVERY).await,
             Ok(None) => bail!("the agent has stopped; start it, and run this command again"),
             Err(error) => return Err(error),
         }
     }
+}
+
+fn is_io_error(error: &anyhow::Error) -> bool {
+    error.chain().any(|cause| cause.is::<io::Error>())
 }
 
 /// Waits for one poll interval, then queries the agent's status.
@@ -217,55 +238,70 @@ async fn next_status(dir: &Path) -> Result<Status> {
 
 /// Waits until the agent has delivered its backlog. Prints progress, and any problem that delays the drain.
 async fn wait_until_empty(dir: &Path, mut status: Status, timeout: Option<Duration>) -> Result<Status> {
-    let (began, screen) = (Instant::now(), Screen::of_stdout());
-    let (mut progress_due, mut told) = (began, HashSet::new());
-    let (mut acknowledged, mut progressed_at) = (0, began);
+    let started_at = Instant::now();
+    let screen = Screen::of_stdout();
+    let mut next_print_at = started_at;
+    let mut printed_remedies = HashSet::new();
+    let mut last_acknowledged = 0;
+    let mut progressed_at = started_at;
+
     loop {
         if status.draining_since_ms.is_none() {
             bail!("the drain was cancelled");
         }
-        let left = status.spool.unsent_lines().unsigned_abs();
+
+        let unsent = status.spool.unsent_lines().unsigned_abs();
         let unacknowledged = status.spool.unacknowledged_lines().unsigned_abs();
-        if left == 0 && unacknowledged == 0 {
+        if unsent == 0 && unacknowledged == 0 {
             return Ok(status);
         }
-        let total: i64 =
+
+        let acknowledged: i64 =
             status.spool.links.iter().map(|link| link.delivered.lines - link.unacknowledged_lines()).sum();
-        let waits_for_consumers = left == 0 || !status.acks.paced_links.is_empty();
-        if std::mem::replace(&mut acknowledged, total) < total || !waits_for_consumers {
+        let has_new_acks = acknowledged > last_acknowledged;
+        last_acknowledged = acknowledged;
+
+        let waits_for_consumers = unsent == 0 || !status.acks.paced_links.is_empty();
+        if has_new_acks || !waits_for_consumers {
             progressed_at = Instant::now();
         } else if timeout.is_none() && progressed_at.elapsed() >= ACKS_PATIENCE {
             bail!(
                 "no consumer has acknowledged {} metrics; check the consumers and their database, and run this command \
                  again. Keep this spool, because it may have the only copy",
-                grouped(left + unacknowledged)
+                grouped(unsent + unacknowledged)
             );
         }
-        let remaining = match left {
-            0 => format!("{} metrics waiting for a consumer's acknowledgement", grouped(unacknowledged)),
-            _ => format!("{} metrics left to send", grouped(left)),
-        };
-        if status.spool.waiting_lines() == 0 && status.spool.links.iter().any(|link| !link.refused.is_empty())
-        {
-            for problem in status.problems.iter().filter(|it| delays_drain(it) && !told.contains(&it.remedy))
-            {
-                write!(io::stdout(), "{}", problem_paragraphs(problem, status.now_ms, &screen))?;
+
+        let has_rejections = status.spool.links.iter().any(|link| !link.refused.is_empty());
+        if status.spool.waiting_lines() == 0 && has_rejections {
+            for problem in &status.problems {
+                if delays_drain(problem) && !printed_remedies.contains(&problem.remedy) {
+                    write!(io::stdout(), "{}", problem_paragraphs(problem, status.now_ms, &screen))?;
+                }
             }
             bail!(
                 "a database is rejecting metrics and {} are set aside; the agent is still draining, so keep the host running",
-                grouped(left)
+                grouped(unsent)
             );
         }
-        if Instant::now() >= progress_due {
-            progress_due = Instant::now() + PROGRESS_EVERY;
+
+        let remaining = match unsent {
+            0 => format!("{} metrics waiting for a consumer's acknowledgement", grouped(unacknowledged)),
+            _ => format!("{} metrics left to send", grouped(unsent)),
+        };
+        if Instant::now() >= next_print_at {
+            next_print_at = Instant::now() + PROGRESS_EVERY;
             writeln!(io::stdout(), "{remaining}")?;
         }
-        for problem in status.problems.iter().filter(|it| delays_drain(it)) {
-            if told.insert(problem.remedy.clone()) {
+
+        for problem in status.problems.iter().filter(|problem| delays_drain(problem)) {
+            let is_new = printed_remedies.insert(problem.remedy.clone());
+            if is_new {
                 write!(io::stdout(), "{}", problem_paragraphs(problem, status.now_ms, &screen))?;
             }
         }
-        if timeout.is_some_and(|timeout| began.elapsed() >= timeout) {
+
+        if timeout.is_some_and(|timeout| started_at.elapsed() >= timeout) {
             bail!("timed out with {remaining}; the agent is still draining, so keep the host running");
         }
         status = next_status(dir).await?;
@@ -278,40 +314,46 @@ fn delays_drain(problem: &Problem) -> bool {
 
 /// Returns the final message of a drain, or an error if metrics were lost during the drain.
 fn farewell(status: &Status) -> Result<String> {
-    let (discarded, lost): (Vec<&Loss>, Vec<&Loss>) = (status.losses.iter())
-        .filter(|loss| Some(loss.ended_ms) >= status.draining_since_ms)
+    let is_during_drain = |time: Wall| status.draining_since_ms.is_none_or(|start| time >= start);
+
+    let (discards, unintended_losses): (Vec<&Loss>, Vec<&Loss>) = status
+        .losses
+        .iter()
+        .filter(|loss| is_during_drain(loss.ended_ms))
         .partition(|loss| losses::reason(loss) == Some(DropReason::Discarded));
-    if !lost.is_empty() {
-        let each: Vec<_> =
-            lost.iter().map(|loss| format!("{} ({})", losses::count(loss), losses::cause(loss))).collect();
+    if !unintended_losses.is_empty() {
+        let descriptions: Vec<_> = unintended_losses
+            .iter()
+            .map(|loss| format!("{} ({})", losses::count(loss), losses::cause(loss)))
+            .collect();
         bail!(
             "the backlog is empty, but metrics were lost: {}. Run `packetboat outages` before shutting down the host",
-            each.join(", ")
+            descriptions.join(", ")
         );
     }
 
-    let is_own =
-        |range: &&Unverified| range.reason == UnverifiedReason::Unacknowledged && range.node == status.name;
-    if let Some(range) = status
-        .unverified
-        .iter()
-        .filter(is_own)
-        .find(|range| Some(range.detected_ms) >= status.draining_since_ms)
-    {
+    let unverified_range = status.unverified.iter().find(|range| {
+        range.reason == UnverifiedReason::Unacknowledged
+            && range.node == status.name
+            && is_during_drain(range.detected_ms)
+    });
+    if let Some(range) = unverified_range {
         bail!(
             "the backlog is empty, but some metrics are unverified because {}. Run `packetboat outages` before shutting down the host",
             range.describe()
         );
     }
 
-    let all = if discarded.is_empty() { "everything" } else { "everything that was not discarded" };
-    let done =
-        format!("drained: the next hops have confirmed {all}; it is safe to shut down {}", status.name);
-    Ok(match status.spool.links.iter().map(|link| link.held.lines.unsigned_abs()).sum() {
-        0 => done,
-        held => format!(
-            "{done}; if you delete its spool, {} held metrics can no longer be replayed",
-            grouped(held)
-        ),
-    })
+    let scope = if discards.is_empty() { "everything" } else { "everything that was not discarded" };
+    let message =
+        format!("drained: the next hops have confirmed {scope}; it is safe to shut down {}", status.name);
+
+    let held_lines: u64 = status.spool.links.iter().map(|link| link.held.lines.unsigned_abs()).sum();
+    if held_lines == 0 {
+        return Ok(message);
+    }
+    Ok(format!(
+        "{message}; if you delete its spool, {} held metrics can no longer be replayed",
+        grouped(held_lines)
+    ))
 }

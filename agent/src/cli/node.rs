@@ -9,7 +9,7 @@ use tokio::runtime::Builder;
 use topology::model::{Agent, LABELS, PollTarget};
 use topology::{Mesh, Topology};
 
-use crate::cli::{Failure, TOPOLOGY, runtime_beside_a_spool, until_told_to_stop};
+use crate::cli::{Failure, STATE_ROOT_DIR, TOPOLOGY, runtime_beside_a_spool, until_told_to_stop};
 use crate::node;
 use crate::node::reload::Reloads;
 use crate::node::setup::Setup;
@@ -37,15 +37,17 @@ pub(super) struct ConsumerArguments {
 
 pub(super) fn agent(NodeArguments { name, topology }: &NodeArguments) -> Result<(), Failure> {
     let (mesh, fingerprint) = load(topology)?;
-    let wrong_node = |missing| Failure::wrong_node(topology, &missing);
+    let wrong_node = |error| Failure::wrong_node(topology, &error);
     let agent = mesh.agent(name).map_err(wrong_node)?;
+
     tracing::info!("packetboat {RELEASE}");
     let setup = Setup::of_agent(&mesh, name).map_err(wrong_node)?;
     warn_of_siblings(&agent.spool.dir, name);
     warn_of_label_order(agent);
     drop(mesh);
-    Ok(run(setup, topology, fingerprint, runtime_beside_a_spool())
-        .with_context(|| format!("agent {name}"))?)
+
+    run(setup, topology, fingerprint, runtime_beside_a_spool()).with_context(|| format!("agent {name}"))?;
+    Ok(())
 }
 
 pub(super) fn consumer(arguments: &ConsumerArguments) -> Result<(), Failure> {
@@ -55,28 +57,32 @@ pub(super) fn consumer(arguments: &ConsumerArguments) -> Result<(), Failure> {
         drop(mesh);
         return agent(&arguments.node);
     }
-    let dir = arguments.dead_letters.clone().unwrap_or_else(|| Path::new("/var/lib/packetboat").join(name));
+
+    let dir = arguments.dead_letters.clone().unwrap_or_else(|| Path::new(STATE_ROOT_DIR).join(name));
     let setup =
-        Setup::of_consumer(&mesh, name, dir).map_err(|missing| Failure::wrong_node(topology, &missing))?;
+        Setup::of_consumer(&mesh, name, dir).map_err(|error| Failure::wrong_node(topology, &error))?;
     drop(mesh);
+
     tracing::info!("packetboat {RELEASE}");
     // A consumer does all its work in one task. A multi-threaded runtime would move that task between threads, and the
     // allocator does not reuse memory freed by one thread for the others.
-    Ok(run(setup, topology, fingerprint, Builder::new_current_thread())
-        .with_context(|| format!("consumer {name}"))?)
+    run(setup, topology, fingerprint, Builder::new_current_thread())
+        .with_context(|| format!("consumer {name}"))?;
+    Ok(())
 }
 
 /// Loads a topology with its fingerprint.
 fn load(file: &Path) -> Result<(Mesh, String), Failure> {
-    Topology::load_with_fingerprint(file).map_err(|faults| Failure::Topology(faults.to_string()))
+    Topology::load_with_fingerprint(file).map_err(|errors| Failure::Topology(errors.to_string()))
 }
 
 /// Runs a node until a signal stops it. SIGHUP reloads `topology`.
 fn run(setup: Setup, topology: &Path, fingerprint: String, runtime: Builder) -> Result<()> {
-    let node = async |stop| {
-        node::run(setup, Clock::system(), Reloads::on_hangup(topology, fingerprint)?, stop).await
-    };
-    until_told_to_stop(runtime, node)
+    until_told_to_stop(runtime, async |stop| {
+        let clock = Clock::system();
+        let reloads = Reloads::on_hangup(topology, fingerprint)?;
+        node::run(setup, clock, reloads, stop).await
+    })
 }
 
 /// Warns after an upgrade from spool version 1, whose releases expanded `{labels}` in the exporter's label order.
@@ -85,6 +91,7 @@ fn warn_of_label_order(agent: &Agent) {
         PollTarget::Prometheus(exporter) => exporter.name.as_ref().is_some_and(|name| name.names(LABELS)),
         PollTarget::Munin { .. } => false,
     });
+
     if sorts_labels && stored_version(&agent.spool.dir) == Some(1) {
         tracing::warn!(
             "{{labels}} in the `name` of a poll is now sorted by label name, which renames some series; use \

@@ -50,20 +50,22 @@ mod tests {
 
     #[test]
     fn only_invisible_characters_are_escaped() {
-        let shown = |text: &str| OneLine(text).to_string();
-        assert_eq!(shown("größe \"a\\b\" 温度"), "größe \"a\\b\" 温度");
-        assert_eq!(shown("a\nb\r\n\tc\u{1b}[2J\u{9b}\0"), "a\\nb\\r\\n\\tc\\u{1b}[2J\\u{9b}\\u{0}");
+        let escape = |text: &str| OneLine(text).to_string();
+        assert_eq!(escape("größe \"a\\b\" 温度"), "größe \"a\\b\" 温度");
+        assert_eq!(escape("a\nb\r\n\tc\u{1b}[2J\u{9b}\0"), "a\\nb\\r\\n\\tc\\u{1b}[2J\\u{9b}\\u{0}");
     }
 
     #[test]
     fn a_peer_cannot_forge_log_lines() {
         let tail = LogTail::default();
         let writer = tail.clone();
-        let logging = log().with_writer(move || writer.clone()).with_ansi(false).finish();
+        let subscriber = log().with_writer(move || writer.clone()).with_ansi(false).finish();
         let forged = "no\n ERROR the spool is lost\u{1b}[1A";
-        tracing::subscriber::with_default(logging, || {
+
+        tracing::subscriber::with_default(subscriber, || {
             tracing::warn!(reason = %forged, quoted = forged, "{forged}");
         });
+
         assert_eq!(tail.lines().len(), 1, "{:?}", tail.lines());
         assert!(!tail.lines()[0].contains(char::is_control), "{:?}", tail.lines());
         assert!(

@@ -41,10 +41,12 @@ pub(super) fn run() -> Result<(), Failure> {
     } else {
         read(stdin.lock())?
     };
+
     if trim(&passcode) != passcode {
         let note = "ignoring whitespace or a byte-order mark around the passcode";
         writeln!(io::stderr(), "packetboat: {note}")?;
     }
+
     writeln!(io::stdout(), "{}", hash_passcode(trim(&passcode).as_bytes())?)?;
     Ok(())
 }
@@ -52,7 +54,10 @@ pub(super) fn run() -> Result<(), Failure> {
 /// Prompts twice. The prompts go to the terminal, because standard output is reserved for the hash.
 fn ask(mut prompt: impl FnMut(&str) -> io::Result<String>) -> Result<String, PasscodeError> {
     let passcode = checked(prompt("Passcode: ")?)?;
-    if prompt("Confirm passcode: ")? == passcode { Ok(passcode) } else { Err(PasscodeError::Differ) }
+    if prompt("Confirm passcode: ")? != passcode {
+        return Err(PasscodeError::Differ);
+    }
+    Ok(passcode)
 }
 
 /// Reads the passcode from the first line.
@@ -63,19 +68,28 @@ fn read(input: impl BufRead) -> Result<String, PasscodeError> {
     if is_utf16(&line) {
         return Err(PasscodeError::Utf16);
     }
+
     let line = line.strip_suffix(b"\n").unwrap_or(&line);
     let line = line.strip_suffix(b"\r").unwrap_or(line);
-    checked(String::from_utf8(line.to_vec()).map_err(|_| PasscodeError::NotUtf8)?)
+    let passcode = String::from_utf8(line.to_vec()).map_err(|_| PasscodeError::NotUtf8)?;
+    checked(passcode)
 }
 
 fn checked(passcode: String) -> Result<String, PasscodeError> {
-    match trim(&passcode) {
-        "" => Err(PasscodeError::Empty),
-        _ if passcode.len() > BYTES_MAX => Err(PasscodeError::Long),
-        meant if meant.contains(char::is_control) => Err(PasscodeError::Control),
-        meant if meant.chars().count() < CHARACTERS_MIN => Err(PasscodeError::Short),
-        _ => Ok(passcode),
+    let trimmed = trim(&passcode);
+    if trimmed.is_empty() {
+        return Err(PasscodeError::Empty);
     }
+    if passcode.len() > BYTES_MAX {
+        return Err(PasscodeError::Long);
+    }
+    if trimmed.contains(char::is_control) {
+        return Err(PasscodeError::Control);
+    }
+    if trimmed.chars().count() < CHARACTERS_MIN {
+        return Err(PasscodeError::Short);
+    }
+    Ok(passcode)
 }
 
 #[cfg(test)]
@@ -88,6 +102,7 @@ mod tests {
             Ok(passcode) => assert_eq!(trim(&passcode), expected),
             Err(error) => assert!(error.to_string().contains(expected), "{error}, not {expected}"),
         };
+
         check(b"correct horse", "correct horse");
         check(b" correct:horse\\ \r\nmore\n", "correct:horse\\");
         check(b"\xef\xbb\xbfcorrect horse\r\r\n", "correct horse");
@@ -107,18 +122,19 @@ mod tests {
 
     #[test]
     fn the_passcode_is_asked_for_twice() {
-        let ask = |answers: &[&'static str]| {
-            let mut answers = answers.iter().map(|&answer| answer.to_owned());
-            let gone = || io::Error::from(io::ErrorKind::UnexpectedEof);
-            ask(|_| answers.next().ok_or_else(gone)).map_err(|error| error.to_string())
+        let enter = |inputs: &[&'static str]| {
+            let mut inputs = inputs.iter().map(|&input| input.to_owned());
+            let end_of_input = || io::Error::from(io::ErrorKind::UnexpectedEof);
+            ask(|_| inputs.next().ok_or_else(end_of_input)).map_err(|error| error.to_string())
         };
-        assert_eq!(ask(&["correct horse", "correct horse"]).as_deref(), Ok("correct horse"));
+
+        assert_eq!(enter(&["correct horse", "correct horse"]).as_deref(), Ok("correct horse"));
         assert_eq!(
-            ask(&["correct horse", "correct hose"]),
+            enter(&["correct horse", "correct hose"]),
             Err("the passcodes do not match: try again".to_owned())
         );
-        let short = ask(&["1234567"]).unwrap_err();
-        assert!(short.contains("fewer than 8"), "the error is reported before the second prompt: {short}");
-        assert!(ask(&[]).unwrap_err().starts_with("cannot read the passcode: "));
+        let error = enter(&["1234567"]).unwrap_err();
+        assert!(error.contains("fewer than 8"), "the error is reported before the second prompt: {error}");
+        assert!(enter(&[]).unwrap_err().starts_with("cannot read the passcode: "));
     }
 }

@@ -18,6 +18,7 @@ use crate::survey::fetch::{Fetcher, NoAnswer, Patience};
 
 /// The default for `--timeout`. Chosen so that a command finishes within 5 s, even with thousands of nodes.
 pub(super) const TIMEOUT: &str = "3s";
+const MAX_QUERY_TIMEOUT: Duration = Duration::from_secs(3600);
 /// File descriptors reserved for the rest of the command.
 const FILES_KEPT_BACK: usize = 64;
 
@@ -41,22 +42,24 @@ pub(super) fn parse_url(text: &str) -> Result<(String, String), &'static str> {
 
 /// Parses the timeout after which a node counts as unreachable.
 pub(super) fn parse_timeout(text: &str) -> Result<Duration, &'static str> {
-    let is_sane = |time: &Duration| !time.is_zero() && *time <= Duration::from_secs(3600);
-    humantime::parse_duration(text).ok().filter(is_sane).ok_or("expected a duration of up to 1h, such as 20s")
+    match humantime::parse_duration(text) {
+        Ok(timeout) if !timeout.is_zero() && timeout <= MAX_QUERY_TIMEOUT => Ok(timeout),
+        _ => Err("expected a duration of up to 1h, such as 20s"),
+    }
 }
 
-/// Runs `work` on a new runtime.
-pub(super) fn block_on<T>(work: impl Future<Output = T>) -> Result<T> {
+/// Runs `future` on a new runtime.
+pub(super) fn block_on<T>(future: impl Future<Output = T>) -> Result<T> {
     let runtime = Builder::new_current_thread().enable_all().build()?;
-    let done = runtime.block_on(work);
+    let output = runtime.block_on(future);
     // Do not wait for DNS lookups or file reads that are still running on blocking threads.
     runtime.shutdown_background();
-    Ok(done)
+    Ok(output)
 }
 
 /// Formats the reason why a node did not respond, on one line.
-pub(super) fn explain(why: &NoAnswer) -> String {
-    OneLine(why).to_string()
+pub(super) fn explain(error: &NoAnswer) -> String {
+    OneLine(error).to_string()
 }
 
 impl Options<'_> {
@@ -64,26 +67,35 @@ impl Options<'_> {
     pub(super) fn asker(&self, mesh: &Mesh, members: &[Member]) -> Asker {
         // The first `--url` for a node wins.
         let urls = self.urls.iter().rev().map(|(node, url)| (node.clone(), self.tls.with_scheme(url)));
-        let place = Place::Command { urls: urls.collect(), prefers_tls: self.tls.is_used() };
-        let files = getrlimit(Resource::Nofile).current.and_then(|files| usize::try_from(files).ok());
-        let fetcher = Fetcher::new(self.patience, TlsOnce::new(self.tls.client_in(mesh)));
-        Asker::new(&mesh.name, place, fetcher.when_late("; on a slow link, increase --timeout"))
-            .with_files(files.unwrap_or(usize::MAX).saturating_sub(FILES_KEPT_BACK), members)
+        let location = Place::Command { urls: urls.collect(), prefers_tls: self.tls.is_used() };
+
+        let file_limit = getrlimit(Resource::Nofile).current.and_then(|limit| usize::try_from(limit).ok());
+        let available_files = file_limit.unwrap_or(usize::MAX).saturating_sub(FILES_KEPT_BACK);
+
+        let fetcher = Fetcher::new(self.patience, TlsOnce::new(self.tls.client_in(mesh)))
+            .when_late("; on a slow link, increase --timeout");
+        Asker::new(&mesh.name, location, fetcher).with_files(available_files, members)
     }
 
-    /// Queries the endpoint `page` on all `members` of `mesh`.
+    /// Queries the endpoint `endpoint` on all `members` of `mesh`.
     pub(super) fn ask_all<T: DeserializeOwned>(
         &self,
         mesh: &Mesh,
         members: &[Member],
-        page: &str,
+        endpoint: &str,
     ) -> Result<Answers<T>> {
-        let (mut answers, mut unreachable) = Answers::default();
-        let take = |member: &Member, answer| match answer {
-            Ok(answer) => drop(answers.insert(member.name.clone(), answer)),
-            Err(why) => drop(unreachable.insert(member.name.clone(), explain(&why))),
+        let mut responses = BTreeMap::new();
+        let mut errors = BTreeMap::new();
+        let on_result = |member: &Member, result| match result {
+            Ok(response) => {
+                responses.insert(member.name.clone(), response);
+            }
+            Err(error) => {
+                errors.insert(member.name.clone(), explain(&error));
+            }
         };
-        block_on(self.asker(mesh, members).ask_all(members.iter().collect(), page, take))?;
-        Ok((answers, unreachable))
+
+        block_on(self.asker(mesh, members).ask_all(members.iter().collect(), endpoint, on_result))?;
+        Ok((responses, errors))
     }
 }

@@ -13,15 +13,13 @@ use tokio::time::{Instant, sleep};
 use crate::cli::admin::{ask, may_run};
 use crate::cli::reach::block_on;
 use crate::cli::replay_range::{ReplayRange, warn_if_old};
-use crate::cli::{Failure, TOPOLOGY, load};
+use crate::cli::{Failure, STATE_ROOT_DIR, TOPOLOGY, load};
 use crate::delivery::replay::AGE_MAX;
 use crate::delivery::replay::state::{Replay, SourceProgress, SourceState};
 use crate::node::control::Request;
 use crate::status::Status;
 use crate::status::losses::{minute, range};
 
-/// The parent of each consumer's default directory.
-const STATE_DIRECTORIES: &str = "/var/lib/packetboat";
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The interval between progress lines about a site that is not finished.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(20);
@@ -63,11 +61,14 @@ pub(super) fn run(arguments: &ReplayArguments) -> Result<(), Failure> {
         last_ms: period.last.min(now),
         site: arguments.site.clone(),
     };
-    Ok(block_on(async {
+    block_on(async {
         let id = ask(&dir, &request).await?;
         writeln!(io::stdout(), "replaying the deliveries of {} UTC", range(period.first, period.last, ""))?;
-        conclude(&follow(&dir, id, arguments.timeout).await?)
-    })??)
+
+        let replay = follow(&dir, id, arguments.timeout).await?;
+        conclude(&replay)
+    })??;
+    Ok(())
 }
 
 impl ReplayArguments {
@@ -80,7 +81,7 @@ impl ReplayArguments {
         let mesh = load(&self.topology)?;
         let mut writers = Vec::new();
         for consumer in &mesh.consumers {
-            writers.push((&*consumer.name, Path::new(STATE_DIRECTORIES).join(&consumer.name)));
+            writers.push((&*consumer.name, Path::new(STATE_ROOT_DIR).join(&consumer.name)));
         }
         for agent in &mesh.agents {
             if agent.forward.iter().any(|link| link.upstream.database().is_some()) {
@@ -89,14 +90,20 @@ impl ReplayArguments {
         }
         writers.retain(|(name, dir)| self.node.as_ref().is_none_or(|node| node == name) && may_run(dir));
 
-        match &writers[..] {
-            [(_, dir)] => Ok(dir.clone()),
-            [] => Err(anyhow!("found no such consumer on this host; run the command on a host that writes to the database, or pass --dir").into()),
-            several => {
-                let names = Vec::from_iter(several.iter().map(|(name, _)| *name));
-                Err(anyhow!("several nodes are running on this host; pass --node with one of {}", names.join(", ")).into())
+        let error = match &writers[..] {
+            [(_, dir)] => return Ok(dir.clone()),
+            [] => anyhow!(
+                "found no such consumer on this host; run the command on a host that writes to the database, or pass --dir"
+            ),
+            _ => {
+                let names: Vec<_> = writers.iter().map(|(name, _)| *name).collect();
+                anyhow!(
+                    "several nodes are running on this host; pass --node with one of {}",
+                    names.join(", ")
+                )
             }
-        }
+        };
+        Err(error.into())
     }
 }
 
@@ -116,10 +123,11 @@ async fn follow(dir: &Path, id: u32, timeout: Option<Duration>) -> Result<Replay
             printed_at = Instant::now();
         }
         printed_states.resize(replay.sources.len(), SourceState::Requested);
-        for (source, printed) in replay.sources.iter().zip(&mut printed_states) {
-            if source.state != *printed || is_progress_due && source.state.is_pending() {
+        for (source, printed_state) in replay.sources.iter().zip(&mut printed_states) {
+            let has_changed = source.state != *printed_state;
+            if has_changed || (is_progress_due && source.state.is_pending()) {
                 writeln!(io::stdout(), "{}", describe(source))?;
-                *printed = source.state;
+                *printed_state = source.state;
             }
         }
 
@@ -152,9 +160,9 @@ fn describe(source: &SourceProgress) -> String {
 
 /// Fails unless every site has replayed the whole range.
 fn conclude(replay: &Replay) -> Result<()> {
-    let agents = |is_listed: fn(SourceState) -> bool| {
+    let list_agents = |is_listed: fn(SourceState) -> bool| {
         let sources = replay.sources.iter().filter(|source| is_listed(source.state));
-        let mut names = Vec::from_iter(sources.map(|source| &*source.agent));
+        let mut names: Vec<_> = sources.map(|source| &*source.agent).collect();
         names.dedup();
         names.join(", ")
     };
@@ -162,13 +170,14 @@ fn conclude(replay: &Replay) -> Result<()> {
     if replay.is_pending() {
         bail!(
             "still waiting for {}. The request stays active for {}; check the links with `packetboat status`",
-            agents(SourceState::is_pending),
+            list_agents(SourceState::is_pending),
             Rounded(AGE_MAX)
         );
     }
-    let failed = agents(|state| state != SourceState::Done);
-    ensure!(failed.is_empty(), "{failed} could not replay the whole range");
+    let failed_agents = list_agents(|state| state != SourceState::Done);
+    ensure!(failed_agents.is_empty(), "{failed_agents} could not replay the whole range");
 
     let metrics = replay.sources.iter().map(|source| source.metrics).fold(0, u64::saturating_add);
-    Ok(writeln!(io::stdout(), "done: {} metrics", grouped(metrics))?)
+    writeln!(io::stdout(), "done: {} metrics", grouped(metrics))?;
+    Ok(())
 }

@@ -53,6 +53,7 @@ pub(super) fn warn_if_old(from: Wall, now: Wall, is_dry_run: bool) -> Result<()>
          rollups; check the first retention in storage-schemas.conf",
         Rounded(now.since(from))
     )?;
+
     if out.is_terminal() && !is_dry_run {
         writeln!(out, "starting in {}; press Ctrl-C to cancel", Rounded(CANCEL_TIME))?;
         block_on(async { sleep(CANCEL_TIME).await })?;
@@ -67,16 +68,24 @@ fn time(text: &str) -> Result<Wall, &'static str> {
 }
 
 fn parse_time(text: &str, now: Wall) -> Option<Wall> {
-    if let Ok(ago) = humantime::parse_duration(text) {
-        return Some(now - ago);
+    if let Ok(age) = humantime::parse_duration(text) {
+        return Some(now - age);
     }
+
     let is_time_of_day = text.find(':').is_some_and(|colon| colon <= 2);
-    let dated = if is_time_of_day { format!("{} {text}", day(now)) } else { text.to_owned() };
-    let parsed = humantime::parse_rfc3339_weak(&dated);
-    let at = parsed.or_else(|_| humantime::parse_rfc3339_weak(&format!("{dated}:00"))).ok()?;
-    let at = Wall::EPOCH + at.duration_since(UNIX_EPOCH).ok()?;
+    let date_time = if is_time_of_day { format!("{} {text}", day(now)) } else { text.to_owned() };
+    let system_time = match humantime::parse_rfc3339_weak(&date_time) {
+        Ok(time) => time,
+        // The seconds are optional.
+        Err(_) => humantime::parse_rfc3339_weak(&format!("{date_time}:00")).ok()?,
+    };
+    let time = Wall::EPOCH + system_time.duration_since(UNIX_EPOCH).ok()?;
+
     // A time of day later than now refers to yesterday.
-    Some(if is_time_of_day && at > now { at - DAY } else { at })
+    if is_time_of_day && time > now {
+        return Some(time - DAY);
+    }
+    Some(time)
 }
 
 #[cfg(test)]
@@ -89,13 +98,15 @@ mod tests {
         let check = |text, expected| {
             assert_eq!(parse_time(text, now_ms), Some(parse_time(expected, Wall(0)).unwrap()), "{text}");
         };
+
         check("09:10", "2026-12-18 09:10:00");
         check("09:10:30", "2026-12-18 09:10:30");
         check("09:40", "2026-12-17 09:40:00");
         check("2026-12-01 23:59", "2026-12-01 23:59:00");
         check("2h", "2026-12-18 07:30:00");
-        for wrong in ["", "9", "25:00", "soon", "2026-12-18", "09.10"] {
-            assert_eq!(parse_time(wrong, now_ms), None, "{wrong}");
+
+        for invalid in ["", "9", "25:00", "soon", "2026-12-18", "09.10"] {
+            assert_eq!(parse_time(invalid, now_ms), None, "{invalid}");
         }
     }
 }

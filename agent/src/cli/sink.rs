@@ -42,41 +42,44 @@ struct Received {
 
 pub(super) fn run(arguments: &SinkArguments) -> Result<(), Failure> {
     let listen = arguments.listen;
-    let received = block_on(async {
+    let stats = block_on(async {
         let mut signals = StopSignals::new()?;
         let listener = bind::tcp("the sink", listen)?;
         writeln!(io::stdout(), "listening on {}", listener.local_addr()?)?;
         serve(&listener, signals.next()).await
     })??;
-    writeln!(io::stdout(), "{} metrics, {} of them duplicates", received.metrics, received.copies)?;
+
+    writeln!(io::stdout(), "{} metrics, {} of them duplicates", stats.metrics, stats.copies)?;
     Ok(())
 }
 
-/// Prints the lines of every connection until `stopped`.
-async fn serve(listener: &TcpListener, stopped: impl Future<Output = ()>) -> Result<Received> {
-    let mut stopped = pin!(stopped);
-    let received = Arc::<Mutex<Received>>::default();
+/// Prints the lines of every connection until `shutdown`.
+async fn serve(listener: &TcpListener, shutdown: impl Future<Output = ()>) -> Result<Received> {
+    let mut shutdown = pin!(shutdown);
+    let stats = Arc::<Mutex<Received>>::default();
     let mut connections = JoinSet::new();
+
     loop {
         tokio::select! {
-            () = &mut stopped => break,
-            accepted = listener.accept() => {
-                let (stream, _) = accepted?;
-                connections.spawn(print(stream, Arc::clone(&received)));
+            () = &mut shutdown => break,
+            connection = listener.accept() => {
+                let (stream, _) = connection?;
+                connections.spawn(print(stream, Arc::clone(&stats)));
             }
-            Some(ended) = connections.join_next() => ended??,
+            Some(result) = connections.join_next() => result??,
         }
     }
-    Ok(std::mem::take(&mut *received.lock()))
+
+    Ok(std::mem::take(&mut *stats.lock()))
 }
 
 /// Prints the lines of one connection. The kernel sends the FIN when the stream is dropped, after the last line.
-async fn print(stream: TcpStream, received: Arc<Mutex<Received>>) -> io::Result<()> {
+async fn print(stream: TcpStream, stats: Arc<Mutex<Received>>) -> io::Result<()> {
     let mut lines = BufReader::new(stream).split(b'\n');
     // A broken connection gets no FIN, so its sender sends the lines again.
     while let Ok(Some(line)) = lines.next_segment().await {
-        let is_copy = received.lock().is_copy(&line);
-        let note = if is_copy { "  (duplicate)" } else { "" };
+        let is_duplicate = stats.lock().is_copy(&line);
+        let note = if is_duplicate { "  (duplicate)" } else { "" };
         writeln!(io::stdout(), "{}{note}", Visible(line.trim_ascii_end()))?;
     }
     Ok(())
@@ -86,13 +89,17 @@ impl Received {
     /// Counts a line. Returns whether it is a duplicate.
     fn is_copy(&mut self, line: &[u8]) -> bool {
         self.metrics += 1;
-        let line = self.hasher.hash_one(line);
-        let is_copy = self.known.contains(&line);
-        if self.known.len() < KNOWN_MAX {
-            self.known.insert(line);
+
+        let hash = self.hasher.hash_one(line);
+        if self.known.contains(&hash) {
+            self.copies += 1;
+            return true;
         }
-        self.copies += u64::from(is_copy);
-        is_copy
+
+        if self.known.len() < KNOWN_MAX {
+            self.known.insert(hash);
+        }
+        false
     }
 }
 
@@ -106,7 +113,7 @@ mod tests {
     async fn the_sink_counts_duplicates_and_acknowledges_a_half_close() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
-        let sending = async {
+        let send_twice = async {
             for _ in 0..2 {
                 let mut client = TcpStream::connect(address).await.unwrap();
                 client.write_all(b"a 1 1\nb 1 1\n").await.unwrap();
@@ -114,7 +121,9 @@ mod tests {
                 assert_eq!(client.read(&mut [0]).await.unwrap(), 0, "a FIN");
             }
         };
-        let received = serve(&listener, sending).await.unwrap();
-        assert_eq!((received.metrics, received.copies), (4, 2));
+
+        let stats = serve(&listener, send_twice).await.unwrap();
+        assert_eq!(stats.metrics, 4);
+        assert_eq!(stats.copies, 2);
     }
 }

@@ -31,40 +31,56 @@ pub(super) struct TapArguments {
 
 pub(super) fn run(arguments: &TapArguments) -> Result<(), Failure> {
     let dir = arguments.agent.dir()?;
-    let opened = answer_of(&dir, control::open::<()>(&dir, &Request::Tap))?;
-    let ((), mut stream) =
-        opened.ok_or_else(|| anyhow!("no agent is running with spool {}", dir.display()))?;
+    let response = answer_of(&dir, control::open::<()>(&dir, &Request::Tap))?;
+    let Some(((), mut stream)) = response else {
+        return Err(anyhow!("no agent is running with spool {}", dir.display()).into());
+    };
     writeln!(io::stderr(), "waiting for metrics that match {}; press Ctrl-C to stop", arguments.pattern)?;
+
     let mut out = BufWriter::new(io::stdout().lock());
-    while let Some((head, content)) = next_copy(&mut stream) {
-        if head.missed_metrics > 0 {
-            let missed = grouped(head.missed_metrics);
-            writeln!(io::stderr(), "output is too slow: skipped {missed} metrics; delivery is not affected")?;
+    while let Some((header, content)) = next_copy(&mut stream) {
+        if header.missed_metrics > 0 {
+            let missed_metrics = grouped(header.missed_metrics);
+            writeln!(
+                io::stderr(),
+                "output is too slow: skipped {missed_metrics} metrics; delivery is not affected"
+            )?;
         }
-        arguments.print(&head, content, &mut out)?;
+        arguments.print(&header, content, &mut out)?;
         out.flush()?;
     }
+
     Err(anyhow!("the agent has stopped").into())
 }
 
 /// Reads the next chunk of tapped metrics. Returns `None` at the end of the stream.
 fn next_copy(stream: &mut impl BufRead) -> Option<(CopyHead, Vec<u8>)> {
-    let (mut line, mut content) = (String::new(), Vec::new());
+    let mut line = String::new();
     stream.read_line(&mut line).ok()?;
-    let head: CopyHead = serde_json::from_str(&line).ok()?;
-    let bytes = stream.take(head.bytes).read_to_end(&mut content).ok()?;
-    (bytes as u64 == head.bytes).then_some((head, content))
+    let header: CopyHead = serde_json::from_str(&line).ok()?;
+
+    let mut content = Vec::new();
+    let length = stream.take(header.bytes).read_to_end(&mut content).ok()?;
+    if length as u64 != header.bytes {
+        return None;
+    }
+    Some((header, content))
 }
 
 /// Formats part of a remote write request as one line per sample.
-fn lines_of(piece: &[u8]) -> Result<Vec<u8>> {
-    let (mut message, mut lines) = (Message::new(Sender::of(piece)?.1, Version::One)?, Vec::new());
+fn lines_of(chunk: &[u8]) -> Result<Vec<u8>> {
+    let (_, body) = Sender::of(chunk)?;
+    let mut message = Message::new(body, Version::One)?;
+
+    let mut lines = Vec::new();
     while let Some(item) = message.next_item()? {
         let Item::Series(series) = item else { continue };
         for point in &series.points {
             lines.extend_from_slice(series.name().unwrap_or_default().as_bytes());
-            let value =
-                point.float.map_or("histogram".to_owned(), |bits| Shortest(f64::from_bits(bits)).to_string());
+            let value = match point.float {
+                Some(bits) => Shortest(f64::from_bits(bits)).to_string(),
+                None => "histogram".to_owned(),
+            };
             writeln!(lines, " {value} {}.{:03}", point.time_ms / 1000, point.time_ms % 1000)?;
         }
     }
@@ -81,13 +97,14 @@ impl TapArguments {
         if self.from.as_ref().is_some_and(|from| from != sender) {
             return Ok(());
         }
+
         let lines = if is_request(&content) { lines_of(&content)? } else { content };
         for line in String::from_utf8_lossy(&lines).lines() {
             let (name, rest) = line.split_at(line.find(' ').unwrap_or(line.len()));
             if self.pattern.matches(name) {
-                let mut shown = Vec::new();
-                write_for_graphite(name, &mut shown);
-                let line = String::from_utf8_lossy(&shown) + rest;
+                let mut graphite_name = Vec::new();
+                write_for_graphite(name, &mut graphite_name);
+                let line = String::from_utf8_lossy(&graphite_name) + rest;
                 writeln!(out, "{}\t{}\t{}", OneLine(sender), OneLine(input), OneLine(&line))?;
             }
         }

@@ -1,7 +1,7 @@
 //! TLS options for commands that connect to a node. They are named after the keys under `tls` in the topology.
 
 use std::fs::File;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
 use clap::Args;
@@ -30,46 +30,56 @@ impl TlsArguments {
 
     /// Fails if one of the files cannot be opened.
     pub(super) fn check_files(&self) -> Result<()> {
-        let mut files = [&self.ca, &self.cert, &self.key].into_iter().flatten();
-        files.try_for_each(|file| {
-            File::open(file).map(drop).with_context(|| format!("cannot read {}", file.display()))
-        })
+        for file in [&self.ca, &self.cert, &self.key] {
+            let Some(file) = file else { continue };
+            File::open(file).with_context(|| format!("cannot read {}", file.display()))?;
+        }
+        Ok(())
     }
 
     pub(super) fn client(&self) -> TlsClient {
-        let identity = self.cert.clone().zip(self.key.clone());
-        TlsClient { ca: self.ca.clone(), identity: identity.map(|(cert, key)| TlsIdentity { cert, key }) }
+        let identity = match (&self.cert, &self.key) {
+            (Some(cert), Some(key)) => Some(TlsIdentity { cert: cert.clone(), key: key.clone() }),
+            _ => None,
+        };
+        TlsClient { ca: self.ca.clone(), identity }
     }
 
     /// Returns the TLS settings for querying a whole `mesh`. Unset options default to the settings of the first node
     /// whose files are readable on this host.
     pub(super) fn client_in(&self, mesh: &Mesh) -> TlsClient {
-        let is_readable = |file: &PathBuf| File::open(file).is_ok();
-        let has_identity = |tls: &&TlsClient| {
-            tls.identity.as_ref().is_some_and(|it| is_readable(&it.cert) && is_readable(&it.key))
-        };
-        let of_nodes = || mesh.nodes().map(|node| node.client_tls());
-        let (given, local) = (self.client(), of_nodes().find(has_identity));
-        let mut authorities =
-            local.into_iter().chain(of_nodes().filter(|_| local.is_none())).filter_map(|tls| tls.ca.clone());
-        TlsClient {
-            ca: given.ca.or_else(|| authorities.find(is_readable)),
-            identity: given.identity.or_else(|| local?.identity.clone()),
+        let mut client = self.client();
+        let local_tls = mesh.nodes().map(|node| node.client_tls()).find(|tls| has_readable_identity(tls));
+
+        if client.ca.is_none() {
+            client.ca = match local_tls {
+                Some(tls) => readable_ca_file(tls),
+                None => mesh.nodes().find_map(|node| readable_ca_file(node.client_tls())),
+            };
         }
+
+        if client.identity.is_none()
+            && let Some(tls) = local_tls
+        {
+            client.identity = tls.identity.clone();
+        }
+        client
     }
 
-    /// Adds a scheme to `typed` if it has none: `https://` if any TLS file was given, otherwise `http://`.
-    pub(super) fn with_scheme(&self, typed: &str) -> String {
-        match (typed.contains("://"), self.is_used()) {
-            (true, _) => typed.to_owned(),
-            (false, true) => format!("https://{typed}"),
-            (false, false) => format!("http://{typed}"),
+    /// Adds a scheme to `address` if it has none: `https://` if any TLS file was given, otherwise `http://`.
+    pub(super) fn with_scheme(&self, address: &str) -> String {
+        if address.contains("://") {
+            address.to_owned()
+        } else if self.is_used() {
+            format!("https://{address}")
+        } else {
+            format!("http://{address}")
         }
     }
 
     /// Like [`Self::with_scheme`], for a command that queries one node. Fails if the TLS options would be ignored.
-    pub(super) fn only_url(&self, typed: &str) -> Result<String> {
-        let url = self.with_scheme(typed);
+    pub(super) fn only_url(&self, address: &str) -> Result<String> {
+        let url = self.with_scheme(address);
         ensure!(
             !self.is_used() || url.starts_with("https://"),
             "`--ca` and `--cert` require an https:// URL, not {url}"
@@ -78,18 +88,31 @@ impl TlsArguments {
     }
 }
 
+fn has_readable_identity(tls: &TlsClient) -> bool {
+    tls.identity.as_ref().is_some_and(|identity| is_readable(&identity.cert) && is_readable(&identity.key))
+}
+
+fn readable_ca_file(tls: &TlsClient) -> Option<PathBuf> {
+    tls.ca.clone().filter(|file| is_readable(file))
+}
+
+fn is_readable(file: &Path) -> bool {
+    File::open(file).is_ok()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
     fn the_scheme_or_a_ca_option_selects_https() {
-        let (none, ca) =
-            (TlsArguments::default(), TlsArguments { ca: Some("/ca".into()), ..Default::default() });
-        assert_eq!(none.only_url("eu:9613").unwrap(), "http://eu:9613");
-        assert_eq!(ca.only_url("eu:9613").unwrap(), "https://eu:9613");
-        assert_eq!(none.only_url("https://eu:9613").unwrap(), "https://eu:9613");
-        let error = ca.only_url("http://eu:9613").unwrap_err().to_string();
+        let without_ca = TlsArguments::default();
+        let with_ca = TlsArguments { ca: Some("/ca".into()), ..Default::default() };
+
+        assert_eq!(without_ca.only_url("eu:9613").unwrap(), "http://eu:9613");
+        assert_eq!(with_ca.only_url("eu:9613").unwrap(), "https://eu:9613");
+        assert_eq!(without_ca.only_url("https://eu:9613").unwrap(), "https://eu:9613");
+        let error = with_ca.only_url("http://eu:9613").unwrap_err().to_string();
         assert!(error.contains("require an https:// URL"), "{error}");
     }
 }

@@ -11,7 +11,7 @@ use clap::{Args, value_parser};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
-use crate::cli::{log, print_error, runtime_beside_a_spool, until_told_to_stop};
+use crate::cli::{EXIT_FAILURE, log, print_error, runtime_beside_a_spool, until_told_to_stop};
 use crate::demo::log_tail::LogTail;
 use crate::demo::plain;
 use crate::demo::verdict::DemoVerdict;
@@ -32,28 +32,31 @@ pub(super) struct DemoArguments {
 
 /// Runs the demo. The exit code is 0 if every accepted metric has arrived, else 1.
 pub(super) fn run(arguments: &DemoArguments) -> ExitCode {
-    let done = if arguments.plain || !io::stdout().is_terminal() || !io::stdin().is_terminal() {
+    let is_plain = arguments.plain || !io::stdout().is_terminal() || !io::stdin().is_terminal();
+    let result = if is_plain {
         log::to_stderr("error");
-        let length = Duration::from_secs(arguments.seconds.into());
-        until_hangup(async |quit| plain::run(arguments.rate, length, &quit, &mut io::stdout()).await)
+        let duration = Duration::from_secs(arguments.seconds.into());
+        until_hangup(async |quit| plain::run(arguments.rate, duration, &quit, &mut io::stdout()).await)
     } else {
         let tail = LogTail::default();
         let writer = tail.clone();
         log::start("info", move || writer.clone(), log::Style::default());
-        let done = until_hangup(async |quit| live::run(arguments.rate, &quit, &tail).await);
-        if !done.as_ref().is_ok_and(DemoVerdict::is_good) {
+
+        let result = until_hangup(async |quit| live::run(arguments.rate, &quit, &tail).await);
+        if !result.as_ref().is_ok_and(DemoVerdict::is_good) {
             repeat(&tail);
         }
-        done
+        result
     };
-    match done {
-        Ok(verdict) => ExitCode::from(exit_code(&verdict)),
-        Err(error) => print_error(&format!("packetboat: demo: {error:#}"), 1),
+
+    match result {
+        Ok(outcome) => ExitCode::from(exit_code(&outcome)),
+        Err(error) => print_error(&format!("packetboat: demo: {error:#}"), EXIT_FAILURE),
     }
 }
 
-fn exit_code(verdict: &DemoVerdict) -> u8 {
-    if verdict.is_good() { 0 } else { 1 }
+fn exit_code(outcome: &DemoVerdict) -> u8 {
+    if outcome.is_good() { 0 } else { EXIT_FAILURE }
 }
 
 /// Runs the demo. On SIGHUP, which is sent when the terminal window closes, it exits and removes its spools.
@@ -61,7 +64,7 @@ fn until_hangup(demo: impl AsyncFnOnce(CancellationToken) -> Result<DemoVerdict>
     until_told_to_stop(runtime_beside_a_spool(), async |quit| {
         let mut hangup = signal(SignalKind::hangup())?;
         tokio::select! {
-            done = demo(quit) => done,
+            result = demo(quit) => result,
             _ = hangup.recv() => bail!("the terminal was closed"),
         }
     })
@@ -69,8 +72,10 @@ fn until_hangup(demo: impl AsyncFnOnce(CancellationToken) -> Result<DemoVerdict>
 
 /// Prints the last log lines on standard error, because the screen that showed them is gone.
 fn repeat(log: &LogTail) {
-    // If the terminal is closed as well, nobody can read them.
-    log.lines().iter().for_each(|line| drop(writeln!(io::stderr(), "{line}")));
+    for line in log.lines() {
+        // If the terminal is closed as well, nobody can read the line.
+        drop(writeln!(io::stderr(), "{line}"));
+    }
 }
 
 #[cfg(test)]
@@ -79,7 +84,7 @@ mod tests {
 
     #[test]
     fn the_exit_code_is_the_verdict() {
-        let verdict = |missing| DemoVerdict { accepted: 10, arrived: 10 - missing, missing, twice: 3 };
-        assert_eq!([verdict(0), verdict(1), verdict(10)].map(|verdict| exit_code(&verdict)), [0, 1, 1]);
+        let outcome = |missing| DemoVerdict { accepted: 10, arrived: 10 - missing, missing, twice: 3 };
+        assert_eq!([outcome(0), outcome(1), outcome(10)].map(|outcome| exit_code(&outcome)), [0, 1, 1]);
     }
 }

@@ -1,6 +1,7 @@
 //! `packetboat outages`: lists link outages and delays, periods when producers were rejected, and late or lost metrics.
 //! The history is stored on disk, so it is also available while the node is stopped.
 
+use std::cmp::Reverse;
 use std::fs;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
@@ -15,14 +16,11 @@ use spool::{Inspection, LinkReport, Loss, Refusal};
 
 use crate::cli::status::screen::{Cell, Screen, Tone};
 use crate::cli::tls::TlsArguments;
-use crate::cli::{Failure, status};
+use crate::cli::{Failure, STATE_ROOT_DIR, status};
 use crate::delivery::replay::state::{DatabaseRestart, ReplayState, RestartState};
 use crate::delivery::watermark::{self, Gap, Saved, Unverified};
 use crate::status::losses::{accepted, began, cause, count, day, minute, range, unverified_range};
 use crate::status::{OutageShown, Status};
-
-/// The parent directory of all spools in a package installation.
-const SPOOLS: &str = "/var/lib/packetboat";
 
 #[derive(Debug, Args)]
 pub(super) struct OutagesArguments {
@@ -64,10 +62,13 @@ struct Refused {
 }
 
 fn refused(links: Vec<LinkReport>) -> Vec<Refused> {
-    let of_link = |LinkReport { name, refused, .. }| {
-        refused.into_iter().map(move |refusal| Refused { link: name.clone(), refusal })
-    };
-    links.into_iter().flat_map(of_link).collect()
+    let mut rejections = Vec::new();
+    for link in links {
+        for rejection in link.refused {
+            rejections.push(Refused { link: link.name.clone(), refusal: rejection });
+        }
+    }
+    rejections
 }
 
 /// A line of `--json`.
@@ -91,19 +92,11 @@ pub(super) fn run(arguments: &OutagesArguments) -> Result<(), Failure> {
         (None, Some(url)) => History::of(status::status(url, &arguments.tls)?),
         (None, None) => History::of_this_host(&arguments.tls)?,
     };
-    history.losses.retain(|loss| loss.ended_ms >= since);
-    history.outages.retain(|it| it.outage.drained_ms.is_none_or(|drained| drained >= since));
-    history.gaps.retain(|gap| gap.filled_ms.is_none_or(|filled| filled >= since));
-    history.unverified.retain(|range| range.detected_ms >= since);
-    history.restarts.retain(|restart| restart.ended_ms.is_none_or(|ended| ended >= since));
-    history.spool_created.take_if(|created| *created < since);
+    history.remove_events_before(since);
+
     let mut out = io::BufWriter::new(io::stdout().lock());
     if arguments.json {
-        let losses = history.losses.iter().map(Entry::Loss).chain(history.refused.iter().map(Entry::Refused));
-        let gaps =
-            history.gaps.iter().map(Entry::Gap).chain(history.unverified.iter().map(Entry::Unverified));
-        let restarts = history.restarts.iter().map(Entry::Restart);
-        for entry in history.outages.iter().map(Entry::Outage).chain(gaps).chain(losses).chain(restarts) {
+        for entry in history.json_entries() {
             serde_json::to_writer(&mut out, &entry)?;
             writeln!(out)?;
         }
@@ -120,10 +113,12 @@ impl History {
         let losses = spool.losses()?;
         let watermarks = fs::read(dir.join(watermark::FILE)).unwrap_or_default();
         let watermarks: Saved = serde_json::from_slice(&watermarks).unwrap_or_default();
-        let deleted = spool.unverified()?.into_iter().map(|it| Unverified::of_spool(&watermarks.name, it));
+        let spool_ranges =
+            spool.unverified()?.into_iter().map(|range| Unverified::of_spool(&watermarks.name, range));
+
         Ok(Self {
             outages: OutageShown::all(spool.outages()?, &losses),
-            unverified: Unverified::merged(deleted.chain(watermarks.unverified())),
+            unverified: Unverified::merged(spool_ranges.chain(watermarks.unverified())),
             spool_created: watermarks.spool_created_ms,
             gaps: watermarks.gaps,
             restarts: ReplayState::load(dir).restarts,
@@ -144,92 +139,138 @@ impl History {
         }
     }
 
-    /// Queries the local node. Falls back to the spools in [`SPOOLS`] if it does not respond.
+    /// Queries the local node. Falls back to the spools in [`STATE_ROOT_DIR`] if it does not respond.
     fn of_this_host(tls: &TlsArguments) -> anyhow::Result<Self> {
-        status::status(status::DEFAULT_URL, tls).map(Self::of).or_else(|no_answer| {
-            Self::of_stopped().map_err(|error| anyhow!("{no_answer:#}; {error:#}; specify one with --dir"))
-        })
+        let query_error = match status::status(status::DEFAULT_URL, tls) {
+            Ok(status) => return Ok(Self::of(status)),
+            Err(error) => error,
+        };
+        Self::of_stopped().map_err(|error| anyhow!("{query_error:#}; {error:#}; specify one with --dir"))
     }
 
-    /// Reads the spools in [`SPOOLS`].
+    /// Reads the spools in [`STATE_ROOT_DIR`].
     pub(super) fn of_stopped() -> anyhow::Result<Self> {
-        let folders = fs::read_dir(SPOOLS).into_iter().flatten().flatten().map(|entry| entry.path());
-        let spools: Vec<PathBuf> = folders.filter(|dir| dir.join("spool.db").exists()).collect();
-        ensure!(!spools.is_empty(), "no readable spool found in {SPOOLS}");
-        let mut all = Self::default();
+        let mut spools: Vec<PathBuf> = match fs::read_dir(STATE_ROOT_DIR) {
+            Ok(entries) => entries.flatten().map(|entry| entry.path()).collect(),
+            Err(_) => Vec::new(),
+        };
+        spools.retain(|dir| dir.join("spool.db").exists());
+        ensure!(!spools.is_empty(), "no readable spool found in {STATE_ROOT_DIR}");
+
+        let mut merged = Self::default();
         for dir in spools {
             let history = Self::of_spool(&dir)?;
-            all.outages.extend(history.outages);
-            all.gaps.extend(history.gaps);
-            all.restarts.extend(history.restarts);
-            all.unverified.extend(history.unverified);
-            all.spool_created = all.spool_created.max(history.spool_created);
-            all.losses.extend(history.losses);
-            all.refused.extend(history.refused);
+            merged.outages.extend(history.outages);
+            merged.gaps.extend(history.gaps);
+            merged.restarts.extend(history.restarts);
+            merged.unverified.extend(history.unverified);
+            merged.losses.extend(history.losses);
+            merged.refused.extend(history.refused);
+
+            if let Some(created_at) = history.spool_created
+                && merged.spool_created.is_none_or(|latest| created_at > latest)
+            {
+                merged.spool_created = Some(created_at);
+            }
         }
-        all.outages.sort_by_key(|it| std::cmp::Reverse(it.outage.began_ms));
-        all.losses.sort_by_key(|loss| std::cmp::Reverse(loss.ended_ms));
-        Ok(all)
+
+        merged.outages.sort_by_key(|view| Reverse(view.outage.began_ms));
+        merged.losses.sort_by_key(|loss| Reverse(loss.ended_ms));
+        Ok(merged)
+    }
+
+    /// Removes the events that had ended before `cutoff`.
+    fn remove_events_before(&mut self, cutoff: Wall) {
+        self.losses.retain(|loss| loss.ended_ms >= cutoff);
+        self.outages.retain(|view| view.outage.drained_ms.is_none_or(|time| time >= cutoff));
+        self.gaps.retain(|gap| gap.filled_ms.is_none_or(|time| time >= cutoff));
+        self.unverified.retain(|range| range.detected_ms >= cutoff);
+        self.restarts.retain(|restart| restart.ended_ms.is_none_or(|time| time >= cutoff));
+
+        if self.spool_created.is_some_and(|time| time < cutoff) {
+            self.spool_created = None;
+        }
+    }
+
+    fn json_entries(&self) -> Vec<Entry<'_>> {
+        let mut entries = Vec::new();
+        entries.extend(self.outages.iter().map(Entry::Outage));
+        entries.extend(self.gaps.iter().map(Entry::Gap));
+        entries.extend(self.unverified.iter().map(Entry::Unverified));
+        entries.extend(self.losses.iter().map(Entry::Loss));
+        entries.extend(self.refused.iter().map(Entry::Refused));
+        entries.extend(self.restarts.iter().map(Entry::Restart));
+        entries
     }
 
     pub(super) fn page(&self, screen: &Screen) -> String {
-        let outages: Vec<Vec<Cell>> = self.outages.iter().map(outage_row).collect();
-        let losses: Vec<Vec<Cell>> = self.losses.iter().map(loss_row).collect();
-        let outages = match outages.is_empty() {
-            true => "no link was down or stalled\n".to_owned(),
-            false => screen.table(
-                &["LINK", "OUTAGE (UTC)", "LASTED", "WAITED", "DRAINED", "LOST", "STATE", "LAST ERROR"],
-                &outages,
-            ),
-        };
-        let since =
-            self.spool_created.map(|at| format!(" since this spool was created at {} UTC", minute(at)));
-        let losses = match losses.is_empty() {
-            true => format!("Packetboat dropped no metrics{}\n", since.unwrap_or_default()),
-            false => {
-                let head = ["LINK", "METRICS ACCEPTED AT (UTC)", "LOST", "DROPPED AT (UTC)", "WHY"];
-                screen.table(&head, &losses)
-            }
-        };
-        let refused: Vec<Vec<Cell>> = self.refused.iter().map(refused_row).collect();
-        let head = ["LINK", "HOLE IN THE DATABASE (UTC)", "SITE", "SET ASIDE", "REFUSED AS"];
-        let refused = (!refused.is_empty()).then(|| screen.separator() + &screen.table(&head, &refused));
-        let gaps: Vec<Vec<Cell>> = self.gaps.iter().map(gap_row).collect();
-        let head = ["ORIGIN", "DATABASE", "METRICS CAME LATE (UTC)", "FILLED"];
-        let gaps = (!gaps.is_empty()).then(|| screen.separator() + &screen.table(&head, &gaps));
-        let unverified = Vec::from_iter(self.unverified.iter().map(unverified_row));
-        let head = ["AGENT", "UNVERIFIED METRICS ACCEPTED AT (UTC)", "WHY"];
-        let unverified =
-            (!unverified.is_empty()).then(|| screen.separator() + &screen.table(&head, &unverified));
-        let restarts = Vec::from_iter(self.restarts.iter().map(restart_row));
-        let head = ["DATABASE RESTART", "DELIVERIES AT RISK (UTC)", "STATE", "WHY"];
-        let restarts = (!restarts.is_empty()).then(|| screen.separator() + &screen.table(&head, &restarts));
-        outages
-            + &restarts.unwrap_or_default()
-            + &gaps.unwrap_or_default()
-            + &screen.separator()
-            + &losses
-            + &refused.unwrap_or_default()
-            + &unverified.unwrap_or_default()
+        let mut sections = Vec::new();
+
+        if self.outages.is_empty() {
+            sections.push("no link was down or stalled\n".to_owned());
+        } else {
+            let headings =
+                ["LINK", "OUTAGE (UTC)", "LASTED", "WAITED", "DRAINED", "LOST", "STATE", "LAST ERROR"];
+            let rows: Vec<_> = self.outages.iter().map(outage_row).collect();
+            sections.push(screen.table(&headings, &rows));
+        }
+
+        if !self.restarts.is_empty() {
+            let headings = ["DATABASE RESTART", "DELIVERIES AT RISK (UTC)", "STATE", "WHY"];
+            let rows: Vec<_> = self.restarts.iter().map(restart_row).collect();
+            sections.push(screen.table(&headings, &rows));
+        }
+
+        if !self.gaps.is_empty() {
+            let headings = ["ORIGIN", "DATABASE", "METRICS CAME LATE (UTC)", "FILLED"];
+            let rows: Vec<_> = self.gaps.iter().map(gap_row).collect();
+            sections.push(screen.table(&headings, &rows));
+        }
+
+        if self.losses.is_empty() {
+            let since = self
+                .spool_created
+                .map(|time| format!(" since this spool was created at {} UTC", minute(time)));
+            sections.push(format!("Packetboat dropped no metrics{}\n", since.unwrap_or_default()));
+        } else {
+            let headings = ["LINK", "METRICS ACCEPTED AT (UTC)", "LOST", "DROPPED AT (UTC)", "WHY"];
+            let rows: Vec<_> = self.losses.iter().map(loss_row).collect();
+            sections.push(screen.table(&headings, &rows));
+        }
+
+        if !self.refused.is_empty() {
+            let headings = ["LINK", "HOLE IN THE DATABASE (UTC)", "SITE", "SET ASIDE", "REFUSED AS"];
+            let rows: Vec<_> = self.refused.iter().map(refused_row).collect();
+            sections.push(screen.table(&headings, &rows));
+        }
+
+        if !self.unverified.is_empty() {
+            let headings = ["AGENT", "UNVERIFIED METRICS ACCEPTED AT (UTC)", "WHY"];
+            let rows: Vec<_> = self.unverified.iter().map(unverified_row).collect();
+            sections.push(screen.table(&headings, &rows));
+        }
+
+        sections.join(&screen.separator())
     }
 }
 
 fn outage_row(OutageShown { outage, lost_lines }: &OutageShown) -> Vec<Cell> {
-    let began = outage.began_ms;
-    let lasted = outage.ended_ms.map(|ended| Rounded(ended.since(began)).to_string());
-    let when = match outage.ended_ms {
-        Some(ended) => range(began, ended, ""),
-        None => format!("since {}", minute(began)),
+    let began_at = outage.began_ms;
+    let duration = outage.ended_ms.map(|ended_at| Rounded(ended_at.since(began_at)).to_string());
+    let period = match outage.ended_ms {
+        Some(ended_at) => range(began_at, ended_at, ""),
+        None => format!("since {}", minute(began_at)),
     };
-    let drained = outage.drained_ms.map(|drained| range(drained, drained, &day(began)));
+    let drained_at = outage.drained_ms.map(|drained_at| range(drained_at, drained_at, &day(began_at)));
     let lines = |lines: i64| grouped(lines.max(0).unsigned_abs());
     let lost_tone = if *lost_lines > 0 { Tone::Bad } else { Tone::Plain };
+
     vec![
         Cell::text(if outage.link.is_empty() { "(producers)" } else { &outage.link }),
-        Cell::text(when),
-        Cell::number(lasted.unwrap_or_default()),
+        Cell::text(period),
+        Cell::number(duration.unwrap_or_default()),
         Cell::number(lines(outage.waited_lines)),
-        Cell::number(drained.unwrap_or_else(|| "not yet".to_owned())),
+        Cell::number(drained_at.unwrap_or_else(|| "not yet".to_owned())),
         Cell::number(lines(*lost_lines)).tone(lost_tone),
         Cell::text(&outage.state),
         Cell::text(outage.error.as_deref().unwrap_or_default()),
@@ -237,24 +278,25 @@ fn outage_row(OutageShown { outage, lost_lines }: &OutageShown) -> Vec<Cell> {
 }
 
 fn gap_row(Gap { origin, database, first_ms, last_ms, filled_ms }: &Gap) -> Vec<Cell> {
-    let filled = match *filled_ms {
-        Some(filled) => Cell::number(range(filled, filled, &day(*first_ms))),
+    let filled_at = match *filled_ms {
+        Some(filled_at) => Cell::number(range(filled_at, filled_at, &day(*first_ms))),
         None => Cell::number("not yet").tone(Tone::Doubtful),
     };
-    vec![Cell::text(origin), Cell::text(database), Cell::text(range(*first_ms, *last_ms, "")), filled]
+    vec![Cell::text(origin), Cell::text(database), Cell::text(range(*first_ms, *last_ms, "")), filled_at]
 }
 
 fn restart_row(restart: &DatabaseRestart) -> Vec<Cell> {
     let tone = if restart.state == RestartState::Replayed { Tone::Plain } else { Tone::Doubtful };
-    let mut why = restart.evidence.describe().to_owned();
+    let mut explanation = restart.evidence.describe().to_owned();
     if let Some(reason) = &restart.reason {
-        why += &format!("; {reason}");
+        explanation += &format!("; {reason}");
     }
+
     vec![
         Cell::text(&restart.server),
         Cell::text(range(restart.first_ms, restart.last_ms, "")),
         Cell::text(restart.state).tone(tone),
-        Cell::text(why),
+        Cell::text(explanation),
     ]
 }
 
@@ -266,13 +308,13 @@ fn unverified_row(range: &Unverified) -> Vec<Cell> {
     ]
 }
 
-fn refused_row(Refused { link, refusal }: &Refused) -> Vec<Cell> {
+fn refused_row(Refused { link, refusal: rejection }: &Refused) -> Vec<Cell> {
     vec![
         Cell::text(link),
-        Cell::text(range(refusal.first_ms, refusal.last_ms, "")),
-        Cell::text(&refusal.site),
-        Cell::number(grouped(refusal.lines.unsigned_abs())).tone(Tone::Bad),
-        Cell::text(&refusal.reason),
+        Cell::text(range(rejection.first_ms, rejection.last_ms, "")),
+        Cell::text(&rejection.site),
+        Cell::number(grouped(rejection.lines.unsigned_abs())).tone(Tone::Bad),
+        Cell::text(&rejection.reason),
     ]
 }
 
@@ -297,7 +339,8 @@ mod tests {
 
     #[test]
     fn outages_are_listed_with_what_waited_and_what_was_lost() {
-        let (began_ms, hour_ms) = (1_797_490_920_000, 3_600_000);
+        let began_ms = 1_797_490_920_000;
+        let hour_ms = 3_600_000;
         let outage = Outage {
             link: "eu".to_owned(),
             state: "down".to_owned(),
@@ -314,14 +357,21 @@ mod tests {
             drained_ms: None,
             ..outage.clone()
         };
-        let (origin, database) = ("us".to_owned(), "graphite:2003".to_owned());
-        let [first_ms, last_ms] = [outage.began_ms, outage.ended_ms.unwrap()].map(Wall);
-        let gap = Gap { origin, database, first_ms, last_ms, filled_ms: outage.drained_ms.map(Wall) };
+
+        let gap = Gap {
+            origin: "us".to_owned(),
+            database: "graphite:2003".to_owned(),
+            first_ms: Wall(outage.began_ms),
+            last_ms: Wall(outage.ended_ms.unwrap()),
+            filled_ms: outage.drained_ms.map(Wall),
+        };
         assert!(serde_json::json!(Entry::Gap(&gap))["hole"].is_object(), "the JSON key of 0.2.0");
+
         let outages = [(stalled, 0), (outage, 367_095)];
         let outages =
             outages.map(|(outage, lost_lines)| OutageShown { outage: outage.map(Wall), lost_lines });
         let history = History { outages: outages.into(), gaps: vec![gap], ..History::default() };
+
         insta::assert_snapshot!(history.page(&Screen::default()), @r"
         LINK  OUTAGE (UTC)               LASTED     WAITED  DRAINED     LOST  STATE    LAST ERROR
         eu    since 2026-12-17 07:02             3,100,000  not yet        0  stalled

@@ -71,26 +71,32 @@ pub(super) fn check(arguments: &StatusArguments) -> Verdict {
     if let Err(error) = arguments.tls.check_files() {
         return Verdict::new(State::Unknown, format_args!("{error:#}"));
     }
+
     let Some(topology) = &arguments.topology else {
-        let is_address = page_url(&arguments.tls.with_scheme(arguments.only_url()), "").is_ok();
-        return match status(arguments.only_url(), &arguments.tls) {
-            Ok(node) => Verdict::of(
-                &format!("{} {}", node.kind, node.name),
-                node.problems.iter(),
-                Some(node.spool.waiting_lines()),
-            ),
-            Err(error) if error.is::<NoAnswer>() && is_address => {
-                Verdict::new(State::Critical, format_args!("{error:#}"))
-            }
-            Err(error) => Verdict::new(State::Unknown, format_args!("{error:#}")),
-        };
+        return check_node(arguments.only_url(), &arguments.tls);
     };
-    match mesh(topology, arguments).map(|mesh| mesh.overview) {
-        Ok(overview) => Verdict::of_mesh(&overview),
-        Err(Failure::Topology(faults)) => {
-            Verdict::new(State::Unknown, faults.lines().next().unwrap_or_default())
+    match mesh(topology, arguments) {
+        Ok(mesh) => Verdict::of_mesh(&mesh.overview),
+        Err(Failure::Topology(errors)) => {
+            Verdict::new(State::Unknown, errors.lines().next().unwrap_or_default())
         }
         Err(Failure::Other(error)) => Verdict::new(State::Unknown, format_args!("{error:#}")),
+    }
+}
+
+/// Returns the result of `--check` for the node at `url`.
+fn check_node(url: &str, tls: &TlsArguments) -> Verdict {
+    match status(url, tls) {
+        Ok(node) => {
+            let target = format!("{} {}", node.kind, node.name);
+            Verdict::of(&target, node.problems.iter(), Some(node.spool.waiting_lines()))
+        }
+        Err(error) => {
+            // An invalid URL says nothing about the node.
+            let is_valid_url = page_url(&tls.with_scheme(url), "").is_ok();
+            let state = if error.is::<NoAnswer>() && is_valid_url { State::Critical } else { State::Unknown };
+            Verdict::new(state, format_args!("{error:#}"))
+        }
     }
 }
 
@@ -107,6 +113,7 @@ pub(super) fn run(arguments: &StatusArguments) -> Result<(), Failure> {
         io::stdout().lock().write_all(page.as_bytes())?;
         return Ok(());
     }
+
     let runtime = Builder::new_current_thread().enable_time().build()?;
     loop {
         let screen = Screen::of_stdout();
@@ -115,6 +122,7 @@ pub(super) fn run(arguments: &StatusArguments) -> Result<(), Failure> {
             Err(Failure::Other(error)) => format!("packetboat: {}\n", OneLine(format_args!("{error:#}"))),
             page => page?,
         };
+
         let mut out = io::stdout().lock();
         out.write_all(screen.replace(&page).as_bytes())?;
         out.flush()?;
@@ -123,19 +131,22 @@ pub(super) fn run(arguments: &StatusArguments) -> Result<(), Failure> {
 }
 
 fn page(arguments: &StatusArguments, screen: &Screen) -> Result<String, Failure> {
-    let rows_max = screen.usable_rows().filter(|_| arguments.watch);
+    let max_rows = if arguments.watch { screen.usable_rows() } else { None };
+
     if let Some(topology) = &arguments.topology {
         let mesh = mesh(topology, arguments)?;
-        return Ok(match arguments.json {
-            true => serde_json::to_string_pretty(&mesh)? + "\n",
-            false => mesh.page(screen, rows_max),
-        });
+        if arguments.json {
+            return Ok(serde_json::to_string_pretty(&mesh)? + "\n");
+        }
+        return Ok(mesh.page(screen, max_rows));
     }
+
     let url = arguments.only_url();
-    match arguments.json {
-        true => Ok(fetch(url, &arguments.tls, "status.json")?),
-        false => Ok(node_page(&status(url, &arguments.tls)?, screen, rows_max)),
+    if arguments.json {
+        return Ok(fetch(url, &arguments.tls, "status.json")?);
     }
+    let status = status(url, &arguments.tls)?;
+    Ok(node_page(&status, screen, max_rows))
 }
 
 /// Fetches the status of the node at `url`.
@@ -147,31 +158,40 @@ pub(super) fn status(url: &str, tls: &TlsArguments) -> anyhow::Result<Status> {
 /// Fetches the endpoint `page` from the node at `url`.
 pub(super) fn fetch(url: &str, tls: &TlsArguments, page: &str) -> anyhow::Result<String> {
     let fetcher = Fetcher::new(Patience { silence: TIMEOUT, work: TIMEOUT }, TlsOnce::new(tls.client()));
-    Ok(reach::block_on(fetcher.page(&tls.only_url(url)?, page))??)
+    let url = tls.only_url(url)?;
+    let body = reach::block_on(fetcher.page(&url, page))??;
+    Ok(body)
 }
 
 /// Queries all nodes in a mesh.
 fn mesh(topology: &Path, arguments: &StatusArguments) -> Result<MeshStatus, Failure> {
     let mesh = load(topology)?;
     let roster = mesh.roster();
+
     let mut urls = Vec::new();
     for url in &arguments.url {
-        let (name, url) = parse_url(url).map_err(|fix| anyhow!("--url {url}: with -t, {fix}"))?;
+        let (name, url) = parse_url(url).map_err(|error| anyhow!("--url {url}: with -t, {error}"))?;
         if roster.members.iter().all(|member| member.name != name) {
             return Err(anyhow!("--url {name}={url}: {} has no such node", topology.display()).into());
         }
         urls.push((name, url));
     }
-    let patience = Patience { silence: arguments.timeout, ..survey::PATIENCE };
-    let asker = Options { patience, urls: &urls, tls: &arguments.tls }.asker(&mesh, &roster.members);
-    let (mut seen, mut nodes) = (Seen::new(&roster), BTreeMap::new());
-    let keep = |status: Status| {
+
+    let timeouts = Patience { silence: arguments.timeout, ..survey::PATIENCE };
+    let client =
+        Options { patience: timeouts, urls: &urls, tls: &arguments.tls }.asker(&mesh, &roster.members);
+
+    let mut responses = Seen::new(&roster);
+    let mut nodes = BTreeMap::new();
+    let on_status = |status: Status| {
         if arguments.json {
             nodes.insert(status.name.clone(), status);
         }
     };
-    reach::block_on(seen.ask(&asker, roster.members.iter().collect(), keep))?;
-    let unreachable = seen.failures().map(|(name, why)| (name.to_owned(), reach::explain(why))).collect();
-    let overview = Overview::of(&mesh.name, seen, Clock::system().now());
+    reach::block_on(responses.ask(&client, roster.members.iter().collect(), on_status))?;
+
+    let unreachable =
+        responses.failures().map(|(name, error)| (name.to_owned(), reach::explain(error))).collect();
+    let overview = Overview::of(&mesh.name, responses, Clock::system().now());
     Ok(MeshStatus { mesh: mesh.name, now_ms: overview.now_ms, nodes, unreachable, overview })
 }

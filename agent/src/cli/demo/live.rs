@@ -20,34 +20,40 @@ use crate::demo::verdict::DemoVerdict;
 pub(super) async fn run(rate: u32, quit: &CancellationToken, log: &LogTail) -> Result<DemoVerdict> {
     let mut out = io::stdout();
     writeln!(out, "packetboat demo: setting up a mesh on loopback")?;
-    let verdict = stage::run(rate, async |controls| {
+
+    let outcome = stage::run(rate, async |controls| {
         play(rate, controls, quit, log).await?;
-        Ok(writeln!(io::stdout(), "packetboat demo: no metrics left in transit; stopping the nodes")?)
+        writeln!(io::stdout(), "packetboat demo: no metrics left in transit; stopping the nodes")?;
+        Ok(())
     })
     .await?;
-    writeln!(out, "{verdict}")?;
-    Ok(verdict)
+
+    writeln!(out, "{outcome}")?;
+    Ok(outcome)
 }
 
 /// Redraws on each snapshot and handles key presses, until the user has quit and no metrics are in transit.
 async fn play(rate: u32, controls: &mut Controls, quit: &CancellationToken, log: &LogTail) -> Result<()> {
-    let Controls { link, seen, enough, .. } = controls;
+    let Controls { link, seen: snapshots, enough: stop_producers, .. } = controls;
     let terminal = Terminal::open()?;
     let mut keys = terminal.keys().context("cannot read the keyboard")?;
-    let mut view = View::new(rate, controls.http, seen.borrow_and_update().clone());
+    let mut view = View::new(rate, controls.http, snapshots.borrow_and_update().clone());
+
     while !(view.is_finishing && view.seen().is_settled()) {
         // The window may have been resized.
         let screen = Screen::of_stdout();
         terminal.write(&screen.replace(&picture::picture(&view, &log.lines(), &screen)))?;
+
         let command = tokio::select! {
-            changed = seen.changed() => {
+            changed = snapshots.changed() => {
                 changed?;
-                view.take(seen.borrow_and_update().clone());
+                view.take(snapshots.borrow_and_update().clone());
                 continue;
             }
             Some(command) = keys.recv() => command?,
             () = quit.cancelled(), if !view.is_finishing => KeyCommand::Quit,
         };
+
         match command {
             KeyCommand::CutOrRestore if link.is_cut() || view.is_finishing => link.restore(),
             KeyCommand::CutOrRestore => link.cut(),
@@ -57,7 +63,7 @@ async fn play(rate: u32, controls: &mut Controls, quit: &CancellationToken, log:
             // Stop the producers and restore the link so that the metrics in transit can arrive.
             KeyCommand::Quit => {
                 view.is_finishing = true;
-                enough.cancel();
+                stop_producers.cancel();
                 link.restore();
             }
         }

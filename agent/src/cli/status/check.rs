@@ -33,53 +33,61 @@ impl Verdict {
         Self { state, text: format!("PACKETBOAT {state} - {}\n", plain(text)) }
     }
 
-    /// Creates the result for `what` from its `problems`, which must be sorted most severe first. The problems and
+    /// Creates the result for `target` from its `problems`, which must be sorted most severe first. The problems and
     /// their remedies are listed below the summary line.
     pub(super) fn of<'a>(
-        what: &str,
+        target: &str,
         problems: impl Iterator<Item = &'a Problem>,
-        waiting_metrics: Option<i64>,
+        backlog: Option<i64>,
     ) -> Self {
-        let urgent = Vec::from_iter(problems.filter(|problem| problem.severity != Severity::Info));
-        let (state, summary) = match urgent.first() {
+        let urgent_problems: Vec<_> = problems.filter(|problem| problem.severity != Severity::Info).collect();
+        let (state, summary) = match urgent_problems.first() {
             None => (State::Ok, "no problems".to_owned()),
-            Some(Problem { severity, subject, text, .. }) => (
-                if *severity == Severity::Critical { State::Critical } else { State::Warning },
-                format!("{subject}: {text}"),
-            ),
+            Some(Problem { severity, subject, text, .. }) => {
+                let state = if *severity == Severity::Critical { State::Critical } else { State::Warning };
+                (state, format!("{subject}: {text}"))
+            }
         };
+
         // `U` is how a plugin reports an unknown value.
-        let waiting_metrics = waiting_metrics.map_or("U".to_owned(), |lines| lines.to_string());
-        let figures = format!("problems={};;;0 waiting={waiting_metrics};;;0", urgent.len());
-        let mut text =
-            format!("PACKETBOAT {state} - {} | {figures}\n", plain(format_args!("{what}: {summary}")));
-        for Problem { subject, text: words, remedy, .. } in urgent {
-            text += &(plain(format_args!("{subject}: {words}; remedy: {remedy}")) + "\n");
+        let backlog = backlog.map_or("U".to_owned(), |lines| lines.to_string());
+        let performance_data = format!("problems={};;;0 waiting={backlog};;;0", urgent_problems.len());
+
+        let mut text = format!(
+            "PACKETBOAT {state} - {} | {performance_data}\n",
+            plain(format_args!("{target}: {summary}"))
+        );
+        for Problem { subject, text: description, remedy, .. } in urgent_problems {
+            text += &plain(format_args!("{subject}: {description}; remedy: {remedy}"));
+            text.push('\n');
         }
         Self { state, text }
     }
 
     /// Creates the result for a whole mesh. It is OK only if the state of every agent is known.
     pub(super) fn of_mesh(Overview { mesh, problems, nodes, .. }: &Overview) -> Self {
-        let agents = nodes.iter().filter(|node| node.kind == NodeKind::Agent);
-        let unseen =
-            Vec::from_iter(agents.clone().filter(|agent| agent.is_unseen()).map(|agent| &agent.name));
         if problems.is_empty() && nodes.iter().all(|node| !node.answers) {
             return Self::new(State::Unknown, "no node is reachable from this host");
         }
-        if problems.is_empty() && !unseen.is_empty() {
+
+        let agents = nodes.iter().filter(|node| node.kind == NodeKind::Agent);
+        let unseen_agents: Vec<_> =
+            agents.clone().filter(|agent| agent.is_unseen()).map(|agent| &agent.name).collect();
+        if problems.is_empty() && !unseen_agents.is_empty() {
             return Self::new(
                 State::Unknown,
                 format_args!(
                     "mesh {mesh}: there is no status, health report or watermark for {}",
-                    named(&unseen)
+                    named(&unseen_agents)
                 ),
             );
         }
-        let waiting = agents
+
+        // The total is unknown if the backlog of any agent is unknown.
+        let backlog = agents
             .map(|agent| agent.figures.waiting_metrics)
             .try_fold(0_i64, |sum, lines| Some(sum.saturating_add(lines?)));
-        Self::of(&format!("mesh {mesh}"), problems.iter().map(|it| &it.problem), waiting)
+        Self::of(&format!("mesh {mesh}"), problems.iter().map(|entry| &entry.problem), backlog)
     }
 
     pub(in crate::cli) fn print(&self) -> ExitCode {
@@ -101,7 +109,8 @@ mod tests {
     fn verdict(severities: &[Severity]) -> Verdict {
         let problem =
             |&severity| Problem::new(severity, "link eu".into(), "a|b".to_owned(), "fix\nit".to_owned());
-        Verdict::of("agent edge", Vec::from_iter(severities.iter().map(problem)).iter(), Some(7))
+        let problems: Vec<_> = severities.iter().map(problem).collect();
+        Verdict::of("agent edge", problems.iter(), Some(7))
     }
 
     #[test]

@@ -26,20 +26,25 @@ pub(super) struct MeshStatus {
 }
 
 impl MeshStatus {
-    /// Formats the problems and nodes, shortened to fit `rows_max`.
-    pub(super) fn page(&self, screen: &Screen, rows_max: Option<usize>) -> String {
+    /// Formats the problems and nodes, shortened to fit `max_rows`.
+    pub(super) fn page(&self, screen: &Screen, max_rows: Option<usize>) -> String {
         let Overview { mesh, now_ms: now, problems, nodes, .. } = &self.overview;
-        let all = nodes.iter().filter(|node| node.kind != NodeKind::Broker).count();
-        let answered = all - self.unreachable.len();
-        let title = format!("mesh {mesh}, at {} UTC: {answered} of {all} nodes responding", minute(*now));
+        let node_count = nodes.iter().filter(|node| node.kind != NodeKind::Broker).count();
+        let response_count = node_count - self.unreachable.len();
+        let title = format!(
+            "mesh {mesh}, at {} UTC: {response_count} of {node_count} nodes responding",
+            minute(*now)
+        );
         let title = screen.title(&title);
-        let problems = Vec::from_iter(problems.iter().map(|found| &found.problem));
+
+        let problems: Vec<_> = problems.iter().map(|entry| &entry.problem).collect();
         let rows: Vec<_> = nodes.iter().map(|node| row(node, *now)).collect();
         let mut table = if problems.is_empty() { String::new() } else { screen.separator() };
         table += &screen
             .table(&["NODE", "STATE", "COMPLETE UNTIL", "WAITING", "OLDEST", "FULL IN", "WHAT"], &rows);
-        let free = rows_max.unwrap_or(usize::MAX).saturating_sub(screen.height(&title));
-        title + &screen.stack(|rows| problem_list(&problems, *now, screen, rows), &table, free)
+
+        let free_rows = max_rows.unwrap_or(usize::MAX).saturating_sub(screen.height(&title));
+        title + &screen.stack(|rows| problem_list(&problems, *now, screen, rows), &table, free_rows)
     }
 }
 
@@ -50,35 +55,55 @@ fn row(node: &NodeShown, now: Wall) -> Vec<Cell> {
         Level::Unknown => Cell::text(node.state).tone(Tone::Faint),
         Level::Ok => Cell::text(node.state).tone(Tone::Good),
     };
-    let figure = |figure: Option<u64>| figure.map_or("?".to_owned(), grouped);
-    let queues = node.queues.iter().filter(|_| node.level > Level::Warning).map(|queue| {
-        format!(
-            "{}: messages {}, subscriptions {}",
-            queue.name,
-            figure(queue.messages),
-            figure(queue.consumers)
-        )
-    });
-    let complete = node.complete.first();
-    // If the node has a problem, that is the better explanation for late metrics.
-    let waits_for = complete.and_then(|it| it.waits_for.clone()).filter(|_| node.level > Level::Warning);
-    let what = std::iter::once(node.what.clone()).filter(|what| !what.is_empty());
-    let what: Vec<_> = what.chain(queues).chain(waits_for).collect();
-    let figures = &node.figures;
-    let no_backlog = if node.kind == NodeKind::Agent { "?" } else { "" };
+
+    let watermark = match node.complete.first() {
+        Some(watermark) => complete_until(watermark.until_ms, now),
+        None => Cell::default(),
+    };
+
+    let metrics = &node.figures;
+    let backlog = match metrics.waiting_metrics {
+        Some(queued_lines) => {
+            let lines = queued_lines.saturating_add(metrics.unacknowledged_metrics.unwrap_or(0));
+            grouped(lines.max(0).unsigned_abs())
+        }
+        None if node.kind == NodeKind::Agent => "?".to_owned(),
+        None => String::new(),
+    };
+
     vec![
         Cell::text(&node.name),
         state,
-        complete.map(|it| complete_until(it.until_ms, now)).unwrap_or_default(),
-        Cell::number(
-            figures
-                .waiting_metrics
-                .map(|lines| lines.saturating_add(figures.unacknowledged_metrics.unwrap_or(0)))
-                .map(|lines| grouped(lines.max(0).unsigned_abs()))
-                .unwrap_or_else(|| no_backlog.to_owned()),
-        ),
-        Cell::number(figures.oldest_seconds.map(seconds_shown).unwrap_or_default()),
-        Cell::number(figures.full_seconds.map(seconds_shown).unwrap_or_default()),
-        Cell::text(what.join("; ")),
+        watermark,
+        Cell::number(backlog),
+        Cell::number(metrics.oldest_seconds.map(seconds_shown).unwrap_or_default()),
+        Cell::number(metrics.full_seconds.map(seconds_shown).unwrap_or_default()),
+        Cell::text(format_node_details(node)),
     ]
+}
+
+/// Formats the last column: the node's summary, its queues, and the reason why its watermark is late.
+fn format_node_details(node: &NodeShown) -> String {
+    // If the node has a problem, that is the better explanation for late metrics.
+    if matches!(node.level, Level::Critical | Level::Warning) {
+        return node.what.clone();
+    }
+
+    let mut details = Vec::new();
+    if !node.what.is_empty() {
+        details.push(node.what.clone());
+    }
+
+    for queue in &node.queues {
+        let messages = queue.messages.map_or("?".to_owned(), grouped);
+        let subscriptions = queue.consumers.map_or("?".to_owned(), grouped);
+        details.push(format!("{}: messages {messages}, subscriptions {subscriptions}", queue.name));
+    }
+
+    if let Some(watermark) = node.complete.first()
+        && let Some(reason) = &watermark.waits_for
+    {
+        details.push(reason.clone());
+    }
+    details.join("; ")
 }

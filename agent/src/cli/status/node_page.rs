@@ -11,12 +11,10 @@ use spool::LinkReport;
 use super::problems::problem_list;
 use super::screen::{Cell, Screen, Tone};
 use crate::cli::one_line::OneLine;
-use crate::clients::producers::ProducerShown;
-use crate::delivery::watermark::{CompleteShown, LATE_AFTER};
+use crate::delivery::watermark::LATE_AFTER;
 use crate::ingest::cardinality::TallyShown;
 use crate::ingest::rules::RULES_SHOWN;
 use crate::peers::NeighbourShown;
-use crate::status::inputs::InputShown;
 use crate::status::losses::minute;
 use crate::status::{LinkShown, NodeKind, Status};
 
@@ -44,46 +42,69 @@ const TALLIES_SHOWN: usize = 3;
 const ORIGINS_SHOWN: usize = 10;
 
 /// The column headings and rows of a table.
-type Table = (&'static [&'static str], Vec<Vec<Cell>>);
+struct Table {
+    headings: &'static [&'static str],
+    rows: Vec<Vec<Cell>>,
+}
 
-/// Formats the full status of a node. The problems, links and spool come first, and are shortened to fit `rows_max`.
-pub(in crate::cli) fn node_page(status: &Status, screen: &Screen, rows_max: Option<usize>) -> String {
+/// Formats the full status of a node. The problems, links and spool come first, and are shortened to fit `max_rows`.
+pub(in crate::cli) fn node_page(status: &Status, screen: &Screen, max_rows: Option<usize>) -> String {
     let Status { kind, name, mesh, version, revision, now_ms: now, .. } = status;
     let revision = revision.as_ref().map(|revision| format!(" ({revision})")).unwrap_or_default();
     let title =
         format!("{kind} {name} of mesh {mesh}, packetboat {version}{revision}, at {} UTC", minute(*now));
     let title = screen.title(&OneLine(title).to_string());
-    let links = screen.separator() + &links(status, screen, rows_max.is_some());
+    let links = screen.separator() + &links(status, screen, max_rows.is_some());
     let spool = screen.separator() + &spool(status, screen);
 
-    let free = rows_max.unwrap_or(usize::MAX).saturating_sub(screen.height(&title) + screen.height(&spool));
-    let summary = |rows| match status.problems.is_empty() {
-        true => screen.paragraph((Tone::Good, "OK"), "no problems"),
-        false => problem_list(&Vec::from_iter(&status.problems), *now, screen, rows),
+    let free_rows =
+        max_rows.unwrap_or(usize::MAX).saturating_sub(screen.height(&title) + screen.height(&spool));
+    let format_summary = |rows| {
+        if status.problems.is_empty() {
+            return screen.paragraph(Tone::Good, "OK", "no problems");
+        }
+        let problems: Vec<_> = status.problems.iter().collect();
+        problem_list(&problems, *now, screen, rows)
     };
-    let mut page = title + &screen.stack(summary, &links, free) + &spool + &ingest(status, screen);
-    for (head, rows) in
-        [complete(status), neighbours(status), producers(status), series(status), rules(status)]
-    {
+
+    let mut page = title;
+    page += &screen.stack(format_summary, &links, free_rows);
+    page += &spool;
+    page += &ingest(status, screen);
+
+    let tables = [complete(status), neighbours(status), producers(status), series(status), rules(status)];
+    for Table { headings, rows } in tables {
         if !rows.is_empty() {
             page += &screen.separator();
-            page += &screen.table(head, &rows);
+            page += &screen.table(headings, &rows);
         }
     }
     page
 }
 
 fn links(status: &Status, screen: &Screen, is_worst_first: bool) -> String {
-    let report = |name: &str| status.spool.links.iter().find(|report| report.name == name);
-    let mut links = Vec::from_iter(&status.links);
-    links.sort_by_key(|link| is_worst_first && link.state == LinkState::Up);
-    let dialled = links.into_iter().map(|link| dialled_link(link, report(&link.name), status.now_ms));
-    let is_dialled = |report: &LinkReport| status.links.iter().any(|link| link.name == report.name);
-    let is_kept = |report: &&LinkReport| {
-        report.is_configured || report.orphaned_lines() + report.unacknowledged_lines() > 0
-    };
-    let others = status.spool.links.iter().filter(|report| !is_dialled(report)).filter(is_kept);
-    let rows: Vec<Vec<Cell>> = dialled.chain(others.map(|report| other_backlog(report, status))).collect();
+    let mut links: Vec<_> = status.links.iter().collect();
+    if is_worst_first {
+        // Links that are up sort last.
+        links.sort_by_key(|link| link.state == LinkState::Up);
+    }
+
+    let mut rows = Vec::new();
+    for link in links {
+        let report = status.spool.links.iter().find(|report| report.name == link.name);
+        rows.push(dialled_link(link, report, status.now_ms));
+    }
+
+    for report in &status.spool.links {
+        let has_row = status.links.iter().any(|link| link.name == report.name);
+        if has_row {
+            continue;
+        }
+        if report.is_configured || report.orphaned_lines() + report.unacknowledged_lines() > 0 {
+            rows.push(other_backlog(report, status));
+        }
+    }
+
     screen.table(&LINK_HEAD, &rows)
 }
 
@@ -95,56 +116,65 @@ fn dialled_link(link: &LinkShown, report: Option<&LinkReport>, now: Wall) -> Vec
     };
     let state = Cell::text(format!("{} {}", link.state, age(now, link.since_ms))).tone(tone);
     let rate = Cell::number(format!("{:.0}", link.confirmed_per_second.max(0.0)));
-    let Some(report) = report else {
-        // This link has no local backlog. Any queued metrics are at the remote end.
-        let (none, in_flight) = (Cell::default, number(link.in_flight_batches as u64));
-        let name = Cell::text(&link.name);
-        let delivered = number(link.confirmed_lines);
-        return vec![name, state, none(), none(), none(), rate, delivered, none(), none(), none(), in_flight];
-    };
-    backlog(report, state, link.drain_seconds, rate, now)
+
+    if let Some(report) = report {
+        return backlog(report, state, link.drain_seconds, rate, now);
+    }
+
+    // This link has no local backlog. Any queued metrics are at the remote end.
+    let name = Cell::text(&link.name);
+    let delivered = number(link.confirmed_lines);
+    let in_flight = number(link.in_flight_batches as u64);
+    let empty = Cell::default;
+    vec![name, state, empty(), empty(), empty(), rate, delivered, empty(), empty(), empty(), in_flight]
 }
 
 /// Returns the row for a backlog that is served to subscribers, or whose link was removed from the topology.
 fn other_backlog(report: &LinkReport, status: &Status) -> Vec<Cell> {
-    let state = match report.is_configured {
-        true => Cell::text("served"),
-        false => Cell::text("removed").tone(Tone::Bad),
-    };
+    let state =
+        if report.is_configured { Cell::text("served") } else { Cell::text("removed").tone(Tone::Bad) };
     let drain_seconds = status.forecast.drain_seconds.get(&report.name).copied();
     backlog(report, state, drain_seconds, Cell::default(), status.now_ms)
 }
 
 fn backlog(report: &LinkReport, state: Cell, drain_seconds: Option<u64>, rate: Cell, now: Wall) -> Vec<Cell> {
-    let unless_none = |lines: i64| if lines > 0 { number(count(lines)) } else { Cell::default() };
+    let nonzero_cell = |lines: i64| if lines > 0 { number(count(lines)) } else { Cell::default() };
     let oldest = report.oldest_ms.map(|oldest| age(now, oldest).to_string());
-    let drain = drain_seconds.filter(|_| oldest.is_some()).map(|seconds| seconds_shown(seconds.max(1)));
+    let drain_time = match drain_seconds {
+        Some(seconds) if oldest.is_some() => seconds_shown(seconds.max(1)),
+        _ => String::new(),
+    };
+
     vec![
         Cell::text(&report.name),
         state,
         number(count(report.backlog.lines)),
         Cell::number(oldest.unwrap_or_default()),
-        Cell::number(drain.unwrap_or_default()),
+        Cell::number(drain_time),
         rate,
         number(count(report.delivered.lines)),
-        unless_none(report.unacknowledged_lines()),
-        unless_none(report.aside.lines),
-        unless_none(report.held.lines),
+        nonzero_cell(report.unacknowledged_lines()),
+        nonzero_cell(report.aside.lines),
+        nonzero_cell(report.held.lines),
     ]
 }
 
 /// The watermarks of this node's databases.
 fn complete(status: &Status) -> Table {
-    let mut times = Vec::from_iter(&status.complete);
-    times.sort_by_key(|time| time.until_ms);
-    let row = |CompleteShown { origin, database, until_ms, waits_for, .. }: &CompleteShown| {
-        let waits_for = Cell::text(waits_for.as_deref().unwrap_or_default());
-        vec![Cell::text(origin), Cell::text(database), complete_until(*until_ms, status.now_ms), waits_for]
-    };
-    (
-        &["ORIGIN", "DATABASE", "COMPLETE UNTIL", "WHY"],
-        times.into_iter().take(ORIGINS_SHOWN).map(row).collect(),
-    )
+    let mut watermarks: Vec<_> = status.complete.iter().collect();
+    // Unknown watermarks sort first, followed by the oldest.
+    watermarks.sort_by_key(|watermark| watermark.until_ms);
+
+    let mut rows = Vec::new();
+    for watermark in watermarks.into_iter().take(ORIGINS_SHOWN) {
+        rows.push(vec![
+            Cell::text(&watermark.origin),
+            Cell::text(&watermark.database),
+            complete_until(watermark.until_ms, status.now_ms),
+            Cell::text(watermark.waits_for.as_deref().unwrap_or_default()),
+        ]);
+    }
+    Table { headings: &["ORIGIN", "DATABASE", "COMPLETE UNTIL", "WHY"], rows }
 }
 
 /// Formats the age of a watermark.
@@ -160,95 +190,125 @@ pub(super) fn complete_until(until: Option<Wall>, now: Wall) -> Cell {
 
 /// The nodes that send metrics to this one.
 fn neighbours(status: &Status) -> Table {
-    let row = |node: &NeighbourShown| {
-        let heard = match node.backlog_metrics.is_some() || node.silent_since_ms.is_some() {
-            true => format!("{} ago", age(status.now_ms, node.last_seen_ms)),
-            false => "not yet".to_owned(),
-        };
-        let health = status.neighbours_health.iter().find(|health| health.name == node.name);
-        let worst = health
-            .and_then(|health| health.problems.first())
-            .map(|it| format!("{}: {}", it.problem.subject, it.problem.text));
-        let tone = if node.silent_since_ms.is_some() { Tone::Bad } else { Tone::Plain };
-        let oldest = node.backlog_oldest_ms.map(|oldest| age(status.now_ms, oldest).to_string());
-        vec![
-            Cell::text(&node.name),
-            Cell::text(heard).tone(tone),
-            node.backlog_metrics.map_or_else(Cell::default, |lines| number(count(lines))),
-            Cell::number(oldest.unwrap_or_default()),
-            Cell::text(worst.unwrap_or_default()).tone(Tone::Doubtful),
-        ]
+    Table {
+        headings: &["SENDS HERE", "LAST HEARD", "WAITING", "OLDEST", "WORST PROBLEM"],
+        rows: status.neighbours.iter().map(|peer| peer_row(peer, status)).collect(),
+    }
+}
+
+fn peer_row(peer: &NeighbourShown, status: &Status) -> Vec<Cell> {
+    let is_silent = peer.silent_since_ms.is_some();
+    let last_seen = if peer.backlog_metrics.is_some() || is_silent {
+        format!("{} ago", age(status.now_ms, peer.last_seen_ms))
+    } else {
+        "not yet".to_owned()
     };
-    (
-        &["SENDS HERE", "LAST HEARD", "WAITING", "OLDEST", "WORST PROBLEM"],
-        status.neighbours.iter().map(row).collect(),
-    )
+    let tone = if is_silent { Tone::Bad } else { Tone::Plain };
+    let oldest = peer.backlog_oldest_ms.map(|oldest| age(status.now_ms, oldest).to_string());
+
+    let health = status.neighbours_health.iter().find(|health| health.name == peer.name);
+    let worst_problem = match health.and_then(|health| health.problems.first()) {
+        Some(entry) => format!("{}: {}", entry.problem.subject, entry.problem.text),
+        None => String::new(),
+    };
+
+    vec![
+        Cell::text(&peer.name),
+        Cell::text(last_seen).tone(tone),
+        peer.backlog_metrics.map_or_else(Cell::default, |lines| number(count(lines))),
+        Cell::number(oldest.unwrap_or_default()),
+        Cell::text(worst_problem).tone(Tone::Doubtful),
+    ]
 }
 
 /// The top producers over the last few minutes.
 fn producers(status: &Status) -> Table {
-    let row = |it: &ProducerShown| {
-        let digits = usize::from(it.metrics_per_second < 10.0);
-        vec![
-            Cell::text(&it.client),
-            Cell::text(&it.input),
-            Cell::number(format!("{:.digits$}", it.metrics_per_second)),
-            Cell::number(format!("{:.0}%", it.share * 100.0)),
-            Cell::text(&it.example),
-        ]
-    };
-    (&["SENDS MOST", "INPUT", "RATE/S", "SHARE", "SUCH AS"], status.producers.iter().map(row).collect())
+    let mut rows = Vec::new();
+    for producer in &status.producers {
+        let decimals = if producer.metrics_per_second < 10.0 { 1 } else { 0 };
+        rows.push(vec![
+            Cell::text(&producer.client),
+            Cell::text(&producer.input),
+            Cell::number(format!("{:.decimals$}", producer.metrics_per_second)),
+            Cell::number(format!("{:.0}%", producer.share * 100.0)),
+            Cell::text(&producer.example),
+        ]);
+    }
+    Table { headings: &["SENDS MOST", "INPUT", "RATE/S", "SHARE", "SUCH AS"], rows }
 }
 
 /// The clients and prefixes with the highest or fastest-growing cardinality.
 fn series(status: &Status) -> Table {
-    let row = |kind: &str, it: &TallyShown| {
-        let new = if it.new_series > 0 { number(it.new_series.into()) } else { Cell::default() };
-        let growing = Cell::text(it.growing.as_deref().unwrap_or_default());
-        vec![Cell::text(format!("{kind} {}", it.name)), number(it.series.into()), new, growing]
-    };
-    let clients = status.series.clients.iter().take(TALLIES_SHOWN).map(|it| row("client", it));
-    let prefixes = status.series.prefixes.iter().take(TALLIES_SHOWN).map(|it| row("prefix", it));
-    (&["SERIES OF", "COUNT", "NEW", "MOST UNDER"], clients.chain(prefixes).collect())
+    let mut rows = Vec::new();
+    for client in status.series.clients.iter().take(TALLIES_SHOWN) {
+        rows.push(cardinality_row("client", client));
+    }
+    for prefix in status.series.prefixes.iter().take(TALLIES_SHOWN) {
+        rows.push(cardinality_row("prefix", prefix));
+    }
+    Table { headings: &["SERIES OF", "COUNT", "NEW", "MOST UNDER"], rows }
+}
+
+fn cardinality_row(kind: &str, counts: &TallyShown) -> Vec<Cell> {
+    let new_series = if counts.new_series > 0 { number(counts.new_series.into()) } else { Cell::default() };
+    vec![
+        Cell::text(format!("{kind} {}", counts.name)),
+        number(counts.series.into()),
+        new_series,
+        Cell::text(counts.growing.as_deref().unwrap_or_default()),
+    ]
 }
 
 /// The rules that matched the most metrics.
 fn rules(status: &Status) -> Table {
     let mut rules: Vec<_> = status.rules.iter().collect();
-    rules.sort_by_key(|it| Reverse(it.metrics));
-    let rows: Vec<_> =
-        rules.iter().take(RULES_SHOWN).map(|it| vec![number(it.metrics), Cell::text(&it.rule)]).collect();
-    (&["METRICS", "RULE"], rows)
+    rules.sort_by_key(|rule| Reverse(rule.metrics));
+
+    let rows: Vec<_> = rules
+        .iter()
+        .take(RULES_SHOWN)
+        .map(|rule| vec![number(rule.metrics), Cell::text(&rule.rule)])
+        .collect();
+    Table { headings: &["METRICS", "RULE"], rows }
 }
 
 /// The usage and forecast of the spool.
 fn spool(status: &Status, screen: &Screen) -> String {
     let Status { spool, forecast, .. } = status;
     let mut text = format!("{} of {} used", size(spool.used_bytes), size(spool.limit_bytes));
+
     // Writing to a String cannot fail.
     if let Some(seconds) = forecast.full_seconds {
         _ = write!(text, ", full in {}", seconds_shown(seconds));
     }
-    if let Some(seconds) = forecast.holds_seconds.filter(|_| status.kind != NodeKind::Consumer) {
-        let more = if seconds > HOLDS_SHOWN_MAX { "more than " } else { "" };
-        let holds = seconds_shown(seconds.min(HOLDS_SHOWN_MAX));
-        _ = write!(text, "; capacity is {more}{holds} at the last day's rate");
+    if let Some(seconds) = forecast.holds_seconds
+        && status.kind != NodeKind::Consumer
+    {
+        let qualifier = if seconds > HOLDS_SHOWN_MAX { "more than " } else { "" };
+        let capacity = seconds_shown(seconds.min(HOLDS_SHOWN_MAX));
+        _ = write!(text, "; capacity is {qualifier}{capacity} at the last day's rate");
     }
-    screen.paragraph((Tone::Faint, "spool"), &text)
+
+    screen.paragraph(Tone::Faint, "spool", &text)
 }
 
 /// The dead letters, and the activity of each input.
 fn ingest(status: &Status, screen: &Screen) -> String {
-    let (spool, mut page) = (&status.spool, String::new());
-    if spool.rejects > 0 {
-        let (letters, dir) = (grouped(count(spool.rejects)), ShellWord::path(&status.spool_dir));
-        let letters = format!("{letters} dead letters: `packetboat spool dead-letters --dir {dir}`");
-        page += &screen.paragraph((Tone::Plain, ""), &OneLine(letters).to_string());
+    let mut page = String::new();
+    if status.spool.rejects > 0 {
+        let letter_count = grouped(count(status.spool.rejects));
+        let dir = ShellWord::path(&status.spool_dir);
+        let text = format!("{letter_count} dead letters: `packetboat spool dead-letters --dir {dir}`");
+        page += &screen.paragraph(Tone::Plain, "", &OneLine(text).to_string());
     }
-    let input = |input: &InputShown| format!("{} {} ago", input.name, age(status.now_ms, input.last_ms));
-    let inputs: Vec<String> = status.inputs.iter().map(input).collect();
+
+    let inputs: Vec<String> = status
+        .inputs
+        .iter()
+        .map(|input| format!("{} {} ago", input.name, age(status.now_ms, input.last_ms)))
+        .collect();
     if !inputs.is_empty() {
-        page += &screen.paragraph((Tone::Faint, "inputs"), &OneLine(inputs.join(", ")).to_string());
+        page += &screen.paragraph(Tone::Faint, "inputs", &OneLine(inputs.join(", ")).to_string());
     }
     page
 }
@@ -274,7 +334,9 @@ mod tests {
     use spool::{Amount, Report};
 
     use super::*;
+    use crate::clients::producers::ProducerShown;
     use crate::status::ForecastShown;
+    use crate::status::inputs::InputShown;
     use crate::status::problems::{Problem, Severity, Tense};
 
     const NOW_MS: i64 = 1_797_490_920_000;
@@ -285,13 +347,11 @@ mod tests {
     }
 
     fn status(kind: &str) -> Status {
-        let text = |text: &str| text.to_owned();
-        let (mesh, name, version) = (text("acme"), text("us-east"), text("0.1.0"));
         Status {
-            mesh,
-            name,
+            mesh: "acme".to_owned(),
+            name: "us-east".to_owned(),
             kind: serde_json::from_value(kind.into()).unwrap(),
-            version,
+            version: "0.1.0".to_owned(),
             now_ms: Wall(NOW_MS),
             ..Status::default()
         }
@@ -312,7 +372,7 @@ mod tests {
             name: name.to_owned(),
             is_configured: true,
             backlog: amount(backlog),
-            oldest_ms: (backlog > 0).then_some(Wall(NOW_MS - 2 * HOUR_MS)),
+            oldest_ms: if backlog > 0 { Some(Wall(NOW_MS - 2 * HOUR_MS)) } else { None },
             delivered: amount(9_000_000),
             held: amount(held),
             ..LinkReport::default()
@@ -345,7 +405,8 @@ mod tests {
             backlog_metrics: Some(0),
             backlog_oldest_ms: None,
         };
-        let (full_seconds, holds_seconds) = (Some(5 * 3600), Some(13 * 3600));
+        let full_seconds = Some(5 * 3600);
+        let holds_seconds = Some(13 * 3600);
         let status = Status {
             problems: vec![problem],
             links: vec![link("eu", "down", Some(62)), link("archive", "up", Some(0))],
@@ -367,6 +428,7 @@ mod tests {
             spool,
             ..status("agent")
         };
+
         insta::assert_snapshot!(node_page(&status, &Screen::default(), None), @r"
         agent us-east of mesh acme, packetboat 0.1.0, at 2026-12-17 07:02 UTC
 
@@ -401,15 +463,16 @@ mod tests {
             let status = Status {
                 problems: vec![problem.clone(); problems],
                 links: (1..=links)
-                    .map(|at| link("eu", if at == links { "down" } else { "up" }, None))
+                    .map(|position| link("eu", if position == links { "down" } else { "up" }, None))
                     .collect(),
                 ..status("agent")
             };
-            let shown = screen.replace(&node_page(&status, &screen, screen.usable_rows()));
+
+            let output = screen.replace(&node_page(&status, &screen, screen.usable_rows()));
             for part in ["down for 2h", "down 2h", "MiB used"] {
-                assert!(shown.contains(part), "{shown}");
+                assert!(output.contains(part), "{output}");
             }
-            assert_eq!(shown.contains("... "), is_clipped, "{shown}");
+            assert_eq!(output.contains("... "), is_clipped, "{output}");
         }
     }
 
@@ -422,6 +485,7 @@ mod tests {
             ..link("eu", "up", None)
         };
         let status = Status { links: vec![link], ..status("consumer") };
+
         insta::assert_snapshot!(node_page(&status, &Screen::default(), None), @r"
         consumer us-east of mesh acme, packetboat 0.1.0, at 2026-12-17 07:02 UTC
 

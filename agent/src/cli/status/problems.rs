@@ -7,41 +7,49 @@ use crate::cli::one_line::OneLine;
 use crate::status::losses::{day, range};
 use crate::status::problems::{Problem, Severity};
 
-/// Formats `problems`, which are sorted worst first. To fit `rows_max`, it omits remedies and then whole problems from
+/// Formats `problems`, which are sorted worst first. To fit `max_rows`, it omits remedies and then whole problems from
 /// the end, but never the worst problem.
-pub(super) fn problem_list(problems: &[&Problem], now: Wall, screen: &Screen, rows_max: usize) -> String {
-    let mut shown = Vec::from_iter(problems.iter().map(|it| problem_paragraphs(it, now, screen)));
-    let mut rows: usize = shown.iter().map(|text| screen.height(text)).sum();
-    for (text, problem) in shown.iter_mut().zip(problems).rev() {
-        if rows > rows_max {
+pub(super) fn problem_list(problems: &[&Problem], now: Wall, screen: &Screen, max_rows: usize) -> String {
+    let mut paragraphs: Vec<_> =
+        problems.iter().map(|problem| problem_paragraphs(problem, now, screen)).collect();
+    let mut rows: usize = paragraphs.iter().map(|text| screen.height(text)).sum();
+
+    // Omit remedies, starting with the least severe problem.
+    for (text, problem) in paragraphs.iter_mut().zip(problems).rev() {
+        if rows > max_rows {
             rows -= screen.height(text);
             *text = problem_summary(problem, now, screen);
             rows += screen.height(text);
         }
     }
-    if rows > rows_max && shown.len() > 1 {
-        while rows >= rows_max && shown.len() > 1 {
-            rows -= screen.height(&shown.pop().unwrap_or_default());
+
+    // Omit whole problems, and leave one row for their count.
+    if rows > max_rows && paragraphs.len() > 1 {
+        while rows >= max_rows && paragraphs.len() > 1 {
+            let last = paragraphs.pop().unwrap_or_default();
+            rows -= screen.height(&last);
         }
-        shown.push(screen.omitted(problems.len() - shown.len()));
+        paragraphs.push(screen.omitted(problems.len() - paragraphs.len()));
     }
-    shown.concat()
+
+    paragraphs.concat()
 }
 
 /// Formats a problem with its remedy below it.
 pub(in crate::cli) fn problem_paragraphs(problem: &Problem, now: Wall, screen: &Screen) -> String {
     problem_summary(problem, now, screen)
-        + &screen.paragraph((Tone::Plain, ""), &OneLine(&problem.remedy).to_string())
+        + &screen.paragraph(Tone::Plain, "", &OneLine(&problem.remedy).to_string())
 }
 
 fn problem_summary(problem: &Problem, now: Wall, screen: &Screen) -> String {
-    let label = match problem.severity {
+    let (tone, label) = match problem.severity {
         Severity::Critical => (Tone::Bad, "CRITICAL"),
         Severity::Warning => (Tone::Doubtful, "WARNING"),
         Severity::Info => (Tone::Faint, "INFO"),
     };
+
     let since = problem.since_ms.map(|since| format!(" (since {})", range(since, since, &day(now))));
     let Problem { subject, text, .. } = problem;
     let text = format!("{subject}: {text}{}", since.unwrap_or_default());
-    screen.paragraph(label, &OneLine(text).to_string())
+    screen.paragraph(tone, label, &OneLine(text).to_string())
 }

@@ -8,8 +8,16 @@ use rustix::termios::tcgetwinsize;
 
 use crate::cli::one_line::OneLine;
 
+/// The (columns, rows) of a terminal that does not report its size.
+pub(in crate::cli) const DEFAULT_TERMINAL_SIZE: (usize, usize) = (80, 24);
 /// Width of a paragraph label.
 const INDENT: usize = 10;
+/// Paragraphs are never wrapped to a narrower width.
+const MIN_PARAGRAPH_WIDTH: usize = 20;
+/// A truncated table keeps its separator, its headings and its first row.
+const MIN_TABLE_HEIGHT: usize = 3;
+const COLUMN_GAP: &str = "  ";
+const ELLIPSIS: &str = "...";
 
 /// The capabilities of the output device.
 #[derive(Debug, Clone, Copy, Default)]
@@ -39,6 +47,12 @@ pub(in crate::cli) struct Cell {
     is_number: bool,
 }
 
+/// A table column that has at least one non-empty cell.
+struct VisibleColumn {
+    index: usize,
+    width: usize,
+}
+
 impl Screen {
     /// Detects the capabilities of standard output.
     pub(in crate::cli) fn of_stdout() -> Self {
@@ -46,16 +60,28 @@ impl Screen {
         if !stdout.is_terminal() {
             return Self::default();
         }
-        let is_set = |name: &str| std::env::var_os(name).is_some_and(|value| !value.is_empty());
+
+        let size = match tcgetwinsize(&stdout) {
+            Ok(size) if size.ws_col > 0 => (size.ws_col.into(), size.ws_row.into()),
+            _ => DEFAULT_TERMINAL_SIZE,
+        };
+
+        let is_colour_disabled = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty());
         let is_dumb = std::env::var_os("TERM").is_some_and(|terminal| terminal == "dumb");
-        let size = tcgetwinsize(&stdout).map(|size| (size.ws_col.into(), size.ws_row.into()));
-        let size = size.ok().filter(|(columns, _)| *columns > 0).unwrap_or((80, 24));
-        Self { size: Some(size), is_coloured: !is_set("NO_COLOR") && !is_dumb }
+        Self { size: Some(size), is_coloured: !is_colour_disabled && !is_dumb }
+    }
+
+    /// The number of characters per row, which is unlimited if the output is not a terminal.
+    fn width(&self) -> usize {
+        self.size.map_or(usize::MAX, |(columns, _)| columns)
     }
 
     pub(in crate::cli) fn paint(&self, tone: Tone, text: &str) -> String {
+        if !self.is_coloured || text.is_empty() {
+            return text.to_owned();
+        }
+
         let style = match tone {
-            _ if !self.is_coloured || text.is_empty() => return text.to_owned(),
             Tone::Plain => return text.to_owned(),
             Tone::Bad => AnsiColor::Red.on_default().bold(),
             Tone::Doubtful => AnsiColor::Yellow.on_default().bold(),
@@ -68,8 +94,12 @@ impl Screen {
 
     /// Formats a title followed by a separator.
     pub(in crate::cli) fn title(&self, text: &str) -> String {
-        let lines = wrapped(text, self.size.map_or(usize::MAX, |(columns, _)| columns));
-        lines.iter().map(|line| self.paint(Tone::Strong, line) + "\n").chain([self.separator()]).collect()
+        let mut title = String::new();
+        for line in wrapped(text, self.width()) {
+            title += &self.paint(Tone::Strong, &line);
+            title.push('\n');
+        }
+        title + &self.separator()
     }
 
     /// Returns the line that separates two sections.
@@ -82,10 +112,11 @@ impl Screen {
 
     /// Formats a labelled paragraph with a hanging indent. A command in backticks is never wrapped, so it can be
     /// copied.
-    pub(in crate::cli) fn paragraph(&self, (tone, label): (Tone, &str), text: &str) -> String {
-        let room = self.size.map_or(usize::MAX, |(columns, _)| columns.saturating_sub(INDENT).max(20));
+    pub(in crate::cli) fn paragraph(&self, tone: Tone, label: &str, text: &str) -> String {
+        let max_width = self.width().saturating_sub(INDENT).max(MIN_PARAGRAPH_WIDTH);
+
         let mut page = self.paint(tone, &format!("{label:<INDENT$}"));
-        for (number, line) in wrapped(text, room).iter().enumerate() {
+        for (number, line) in wrapped(text, max_width).iter().enumerate() {
             if number > 0 {
                 page += &" ".repeat(INDENT);
             }
@@ -100,41 +131,61 @@ impl Screen {
         if !self.is_coloured {
             return line.to_owned();
         }
-        let parts = line.split('`').enumerate();
-        parts.map(|(number, part)| self.paint([Tone::Plain, Tone::Strong][number % 2], part)).collect()
+
+        let mut output = String::new();
+        let mut is_command = false;
+        for part in line.split('`') {
+            let tone = if is_command { Tone::Strong } else { Tone::Plain };
+            output += &self.paint(tone, part);
+            is_command = !is_command;
+        }
+        output
     }
 
     /// Formats a table, omitting empty columns. On a terminal, the last column is truncated to fit.
-    pub(in crate::cli) fn table(&self, head: &[&str], rows: &[Vec<Cell>]) -> String {
-        let column = |at: usize| rows.iter().filter_map(move |row| row.get(at));
-        let title = |(at, text): (usize, &&str)| Cell {
-            text: (*text).to_owned(),
-            tone: Tone::Faint,
-            is_number: column(at).any(|cell| cell.is_number),
-        };
-        let titles: Vec<Cell> = head.iter().enumerate().map(title).collect();
-        let is_used = |at: &usize| column(*at).any(|cell| !cell.text.is_empty());
-        let width = |at: usize| column(at).chain(titles.get(at)).map(Cell::width).max().unwrap_or(0);
-        let used: Vec<(usize, usize)> = (0..head.len()).filter(is_used).map(|at| (at, width(at))).collect();
-        let lines = std::iter::once(&titles).chain(rows).map(|row| self.row(row, &used));
-        lines.map(|line| line.trim_end().to_owned() + "\n").collect()
+    pub(in crate::cli) fn table(&self, headings: &[&str], rows: &[Vec<Cell>]) -> String {
+        let mut heading_row = Vec::new();
+        let mut columns = Vec::new();
+        for (index, &text) in headings.iter().enumerate() {
+            let cells: Vec<&Cell> = rows.iter().filter_map(|row| row.get(index)).collect();
+            let is_number = cells.iter().any(|cell| cell.is_number);
+            let heading = Cell { text: text.to_owned(), tone: Tone::Faint, is_number };
+
+            let content_width = cells.iter().map(|cell| cell.width()).max().unwrap_or(0);
+            if content_width > 0 {
+                columns.push(VisibleColumn { index, width: content_width.max(heading.width()) });
+            }
+            heading_row.push(heading);
+        }
+
+        let mut table = String::new();
+        for row in std::iter::once(&heading_row).chain(rows) {
+            table += self.row(row, &columns).trim_end();
+            table.push('\n');
+        }
+        table
     }
 
-    /// Formats one row. `used` lists the visible columns and their widths.
-    fn row(&self, row: &[Cell], used: &[(usize, usize)]) -> String {
-        let (mut line, mut taken) = (String::new(), 0);
-        for (place, &(at, width)) in used.iter().enumerate() {
-            let empty = Cell::default();
-            let cell = row.get(at).unwrap_or(&empty);
-            let gap = " ".repeat(width - cell.width());
-            if place + 1 == used.len() && !cell.is_number {
-                let room = self.size.map_or(usize::MAX, |(columns, _)| columns.saturating_sub(taken));
-                return line + &self.paint(cell.tone, &cut(&cell.text, room));
+    /// Formats one row, with numbers aligned to the right.
+    fn row(&self, row: &[Cell], columns: &[VisibleColumn]) -> String {
+        let empty_cell = Cell::default();
+        let mut line = String::new();
+        let mut used_width = 0;
+
+        for (position, column) in columns.iter().enumerate() {
+            let cell = row.get(column.index).unwrap_or(&empty_cell);
+            let is_last = position + 1 == columns.len();
+            if is_last && !cell.is_number {
+                let free_width = self.width().saturating_sub(used_width);
+                return line + &self.paint(cell.tone, &cut(&cell.text, free_width));
             }
+
+            let padding = " ".repeat(column.width - cell.width());
             let text = self.paint(cell.tone, &cell.text);
-            line += &if cell.is_number { gap + &text } else { text + &gap };
-            line += "  ";
-            taken += width + 2;
+            let aligned_text = if cell.is_number { padding + &text } else { text + &padding };
+            line += &aligned_text;
+            line += COLUMN_GAP;
+            used_width += column.width + COLUMN_GAP.len();
         }
         line
     }
@@ -146,26 +197,30 @@ impl Screen {
 
     /// The number of rows that `text` occupies, including lines that the terminal wraps.
     pub(in crate::cli) fn height(&self, text: &str) -> usize {
-        let columns = self.size.map_or(usize::MAX, |(columns, _)| columns);
-        text.lines().map(|line| visible_width(line).div_ceil(columns).max(1)).sum()
+        text.lines().map(|line| visible_width(line).div_ceil(self.width()).max(1)).sum()
     }
 
-    /// Puts a section above a `table`, within `rows_max` rows. `above` formats the section for a given height, which is
-    /// at least half of the rows. The table is truncated to the remaining rows.
+    /// Puts a section above a `table`, within `max_rows` rows. `format_section` is called with the available height,
+    /// which is at least half of the rows. The table is truncated to the remaining rows.
     pub(in crate::cli) fn stack(
         &self,
-        above: impl FnOnce(usize) -> String,
+        format_section: impl FnOnce(usize) -> String,
         table: &str,
-        rows_max: usize,
+        max_rows: usize,
     ) -> String {
-        let above = above(rows_max - self.height(table).min(rows_max / 2));
-        let free = rows_max.saturating_sub(self.height(&above));
-        if self.height(table) <= free {
-            return above + table;
+        let table_height = self.height(table);
+        let reserved_rows = table_height.min(max_rows / 2);
+        let section = format_section(max_rows - reserved_rows);
+
+        let free_rows = max_rows.saturating_sub(self.height(&section));
+        if table_height <= free_rows {
+            return section + table;
         }
-        // Keep the separator, the headings and the first row.
-        let lines = self.first_lines(table, free.saturating_sub(1).max(3));
-        above + &lines.join("\n") + "\n" + &self.omitted(table.lines().count() - lines.len())
+
+        // Leave one row for the count of omitted lines.
+        let lines = self.first_lines(table, free_rows.saturating_sub(1).max(MIN_TABLE_HEIGHT));
+        let omitted_lines = table.lines().count() - lines.len();
+        section + &lines.join("\n") + "\n" + &self.omitted(omitted_lines)
     }
 
     /// Returns a line that counts the entries that did not fit, if there are any.
@@ -177,14 +232,18 @@ impl Screen {
         }
     }
 
-    /// The leading lines of `text` that fit into `rows_max` rows.
-    fn first_lines<'t>(&self, text: &'t str, rows_max: usize) -> Vec<&'t str> {
+    /// The leading lines of `text` that fit into `max_rows` rows.
+    fn first_lines<'t>(&self, text: &'t str, max_rows: usize) -> Vec<&'t str> {
         let mut rows = 0;
-        let fits = |line: &&str| {
+        let mut lines = Vec::new();
+        for line in text.lines() {
             rows += self.height(line).max(1);
-            rows <= rows_max
-        };
-        text.lines().take_while(fits).collect()
+            if rows > max_rows {
+                break;
+            }
+            lines.push(line);
+        }
+        lines
     }
 
     /// Returns output that redraws the terminal with as much of `page` as fits. Without a terminal, it appends `page`.
@@ -217,29 +276,32 @@ impl Cell {
 
 /// The width of a line, not counting its colour codes.
 fn visible_width(line: &str) -> usize {
-    let codes = line.match_indices('\x1b').filter_map(|(start, _)| Some(line[start..].find('m')? + 1));
-    line.chars().count().saturating_sub(codes.sum())
+    let mut width = line.chars().count();
+    for (code_start, _) in line.match_indices('\x1b') {
+        // A colour code ends with `m`.
+        if let Some(end_offset) = line[code_start..].find('m') {
+            width = width.saturating_sub(end_offset + 1);
+        }
+    }
+    width
 }
 
-fn cut(text: &str, room: usize) -> String {
-    if text.chars().count() <= room {
+fn cut(text: &str, max_width: usize) -> String {
+    if text.chars().count() <= max_width {
         return text.to_owned();
     }
-    text.chars().take(room.saturating_sub(3)).chain("...".chars()).collect()
+
+    let prefix: String = text.chars().take(max_width.saturating_sub(ELLIPSIS.len())).collect();
+    prefix + ELLIPSIS
 }
 
-/// Wraps `text` at `room` characters, but never inside backticks.
-fn wrapped(text: &str, room: usize) -> Vec<String> {
-    let mut is_command = false;
-    let words = text.split(|character| {
-        is_command ^= character == '`';
-        character == ' ' && !is_command
-    });
+/// Wraps `text` at `max_width` characters, but never inside backticks.
+fn wrapped(text: &str, max_width: usize) -> Vec<String> {
     let mut lines = vec![String::new()];
-    for word in words {
+    for word in split_words(text) {
         match lines.last_mut() {
             Some(line) if line.is_empty() => line.push_str(word),
-            Some(line) if line.chars().count() + 1 + word.chars().count() <= room => {
+            Some(line) if line.chars().count() + 1 + word.chars().count() <= max_width => {
                 line.push(' ');
                 line.push_str(word);
             }
@@ -247,6 +309,24 @@ fn wrapped(text: &str, room: usize) -> Vec<String> {
         }
     }
     lines
+}
+
+/// Splits `text` at spaces. A command in backticks counts as one word.
+fn split_words(text: &str) -> Vec<&str> {
+    let mut words = Vec::new();
+    let mut word_start = 0;
+    let mut is_command = false;
+    for (offset, character) in text.char_indices() {
+        if character == '`' {
+            is_command = !is_command;
+        } else if character == ' ' && !is_command {
+            words.push(&text[word_start..offset]);
+            word_start = offset + 1;
+        }
+    }
+
+    words.push(&text[word_start..]);
+    words
 }
 
 #[cfg(test)]
@@ -259,17 +339,17 @@ mod tests {
     fn a_command_stays_on_one_line() {
         let text = "does it run? On eu: `systemctl status packetboat@eu`, then look again";
         assert_eq!(
-            TERMINAL.paragraph((Tone::Bad, "CRITICAL"), text),
+            TERMINAL.paragraph(Tone::Bad, "CRITICAL", text),
             "CRITICAL  does it run? On eu:\n          `systemctl status packetboat@eu`,\n          then look again\n"
         );
-        let plain = Screen::default().paragraph((Tone::Bad, "CRITICAL"), text);
+        let plain = Screen::default().paragraph(Tone::Bad, "CRITICAL", text);
         assert_eq!(plain, format!("CRITICAL  {text}\n"));
     }
 
     #[test]
     fn a_table_leaves_out_empty_columns_and_fits_the_terminal() {
-        let row = |name: &str, lines: &str, what: &str| {
-            vec![Cell::text(name), Cell::default(), Cell::number(lines), Cell::text(what)]
+        let row = |name: &str, lines: &str, details: &str| {
+            vec![Cell::text(name), Cell::default(), Cell::number(lines), Cell::text(details)]
         };
         let rows = [row("eu", "3,100,000", "down for a long time"), row("archive", "0", "")];
         assert_eq!(

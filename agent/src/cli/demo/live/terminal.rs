@@ -14,6 +14,9 @@ const END: &str = "\x1b[?7h\x1b[?25h\x1b[?1049l";
 /// Capacity of the key command queue.
 const WAITING: usize = 16;
 
+const CTRL_C: u8 = 0x03;
+const ESCAPE: u8 = 0x1b;
+
 /// A guard for the terminal on standard input and output. The terminal settings are restored on drop, and before a
 /// panic message is printed.
 pub(super) struct Terminal(Termios);
@@ -27,20 +30,25 @@ pub(super) enum KeyCommand {
 
 impl Terminal {
     pub(super) fn open() -> Result<Self> {
-        let before = tcgetattr(io::stdin()).context("cannot draw in this terminal; use --plain")?;
-        let mut raw = before.clone();
-        raw.make_raw();
+        let original_settings =
+            tcgetattr(io::stdin()).context("cannot draw in this terminal; use --plain")?;
+
+        let mut raw_settings = original_settings.clone();
+        raw_settings.make_raw();
         // Keep output processing, so that LF still returns the cursor to the first column.
-        raw.output_modes |= OutputModes::OPOST;
+        raw_settings.output_modes |= OutputModes::OPOST;
         // Reads time out after 100 ms.
-        raw.special_codes[SpecialCodeIndex::VMIN] = 0;
-        raw.special_codes[SpecialCodeIndex::VTIME] = 1;
-        let (terminal, print) = (Self(before.clone()), panic::take_hook());
+        raw_settings.special_codes[SpecialCodeIndex::VMIN] = 0;
+        raw_settings.special_codes[SpecialCodeIndex::VTIME] = 1;
+
+        let terminal = Self(original_settings.clone());
+        let previous_hook = panic::take_hook();
         panic::set_hook(Box::new(move |panic| {
-            restore(&before);
-            print(panic);
+            restore(&original_settings);
+            previous_hook(panic);
         }));
-        tcsetattr(io::stdin(), OptionalActions::Flush, &raw)?;
+
+        tcsetattr(io::stdin(), OptionalActions::Flush, &raw_settings)?;
         terminal.write(BEGIN)?;
         Ok(terminal)
     }
@@ -53,19 +61,9 @@ impl Terminal {
 
     /// Reads keys on a dedicated thread until the receiver is dropped.
     pub(super) fn keys(&self) -> io::Result<mpsc::Receiver<io::Result<KeyCommand>>> {
-        let (commands, heard) = mpsc::channel(WAITING);
-        std::thread::Builder::new().name("keys".to_owned()).spawn(move || {
-            let mut typed = [0; 1024];
-            while !commands.is_closed() {
-                let read = io::stdin().read(&mut typed).map(|length| key_commands(&typed[..length]));
-                let read =
-                    read.map_or_else(|error| vec![Err(error)], |keys| keys.into_iter().map(Ok).collect());
-                if read.into_iter().any(|command| commands.blocking_send(command).is_err()) {
-                    return;
-                }
-            }
-        })?;
-        Ok(heard)
+        let (sender, receiver) = mpsc::channel(WAITING);
+        std::thread::Builder::new().name("keys".to_owned()).spawn(move || read_keys(&sender))?;
+        Ok(receiver)
     }
 }
 
@@ -75,27 +73,47 @@ impl Drop for Terminal {
     }
 }
 
+/// Sends the user's commands, and any read errors, until the channel is closed.
+fn read_keys(sender: &mpsc::Sender<io::Result<KeyCommand>>) {
+    let mut buffer = [0; 1024];
+    while !sender.is_closed() {
+        let messages = match io::stdin().read(&mut buffer) {
+            Ok(length) => key_commands(&buffer[..length]).into_iter().map(Ok).collect(),
+            Err(error) => vec![Err(error)],
+        };
+
+        for message in messages {
+            if sender.blocking_send(message).is_err() {
+                return;
+            }
+        }
+    }
+}
+
 /// If the terminal is gone, these calls fail, and there is nothing to restore.
-fn restore(before: &Termios) {
+fn restore(original_settings: &Termios) {
     io::stdout().write_all(END.as_bytes()).ok();
     io::stdout().flush().ok();
-    tcsetattr(io::stdin(), OptionalActions::Flush, before).ok();
+    tcsetattr(io::stdin(), OptionalActions::Flush, original_settings).ok();
 }
 
 /// Parses keyboard input into commands. Skips the escape sequences of special keys such as the arrows, which end with a
 /// letter or `~`.
-fn key_commands(mut typed: &[u8]) -> Vec<KeyCommand> {
+fn key_commands(mut input: &[u8]) -> Vec<KeyCommand> {
     let mut commands = Vec::new();
-    while let [key, after @ ..] = typed {
-        typed = after;
-        match key {
+    while let [key, rest @ ..] = input {
+        input = rest;
+        match *key {
             b'c' | b'C' => commands.push(KeyCommand::CutOrRestore),
-            0x1b if !after.is_empty() => {
-                let end = after.iter().skip(1).position(|byte| byte.is_ascii_alphabetic() || *byte == b'~');
-                typed = end.map_or(&[], |end| &after[end + 2..]);
+            ESCAPE if !rest.is_empty() => {
+                // Skip the introducer, `[` or `O`, which does not end the sequence.
+                let sequence = &rest[1..];
+                input = match sequence.iter().position(|byte| byte.is_ascii_alphabetic() || *byte == b'~') {
+                    Some(end) => &sequence[end + 1..],
+                    None => &[],
+                };
             }
-            // Control-C and Escape.
-            b'q' | b'Q' | 0x03 | 0x1b => commands.push(KeyCommand::Quit),
+            b'q' | b'Q' | CTRL_C | ESCAPE => commands.push(KeyCommand::Quit),
             _ => {}
         }
     }
@@ -108,7 +126,7 @@ mod tests {
 
     #[test]
     fn control_c_quits_and_c_cuts() {
-        let check = |typed: &[u8], expected: &[KeyCommand]| assert_eq!(key_commands(typed), expected);
+        let check = |input: &[u8], expected: &[KeyCommand]| assert_eq!(key_commands(input), expected);
         check(b"c", &[KeyCommand::CutOrRestore]);
         check(b"\x03", &[KeyCommand::Quit]);
         check(b"\x1b", &[KeyCommand::Quit]);

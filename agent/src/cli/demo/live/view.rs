@@ -29,13 +29,20 @@ pub(super) struct View {
 }
 
 impl View {
-    pub(super) fn new(rate: u32, http: SocketAddr, seen: DemoSnapshot) -> Self {
-        Self { rate, http, is_finishing: false, link_is_cut: false, started: seen.at, history: [seen].into() }
+    pub(super) fn new(rate: u32, http: SocketAddr, snapshot: DemoSnapshot) -> Self {
+        Self {
+            rate,
+            http,
+            is_finishing: false,
+            link_is_cut: false,
+            started: snapshot.at,
+            history: [snapshot].into(),
+        }
     }
 
     /// Adds the state from the next poll.
-    pub(super) fn take(&mut self, seen: DemoSnapshot) {
-        self.history.push_front(seen);
+    pub(super) fn take(&mut self, snapshot: DemoSnapshot) {
+        self.history.push_front(snapshot);
         self.history.truncate(HISTORY_MAX);
     }
 
@@ -51,15 +58,15 @@ impl View {
 
     /// The backlogs of us-east at the last `count` polls, latest first.
     pub(super) fn backlogs(&self, count: usize) -> Vec<u64> {
-        self.history.iter().take(count).map(|seen| seen.us.backlog).collect()
+        self.history.iter().take(count).map(|snapshot| snapshot.us.backlog).collect()
     }
 
     /// Returns the per-second rate of a counter.
-    pub(super) fn per_second(&self, number: impl Fn(&DemoSnapshot) -> u64) -> u64 {
-        let before = &self.history[RATE_POLLS.min(self.history.len() - 1)];
-        let ms = (self.seen().at - before.at).as_millis().max(1);
-        let grown = u128::from(number(self.seen()).saturating_sub(number(before)));
-        u64::try_from(grown * 1000 / ms).unwrap_or(u64::MAX)
+    pub(super) fn per_second(&self, counter: impl Fn(&DemoSnapshot) -> u64) -> u64 {
+        let baseline = &self.history[RATE_POLLS.min(self.history.len() - 1)];
+        let elapsed_ms = (self.seen().at - baseline.at).as_millis().max(1);
+        let increase = u128::from(counter(self.seen()).saturating_sub(counter(baseline)));
+        u64::try_from(increase * 1000 / elapsed_ms).unwrap_or(u64::MAX)
     }
 }
 
@@ -71,16 +78,18 @@ mod tests {
 
     #[test]
     fn a_rate_covers_the_last_second() {
-        let mut seen = DemoSnapshot::nothing(Instant::now());
-        let mut view = View::new(100, HTTP, seen.clone());
-        let accepted = |seen: &DemoSnapshot| seen.us.accepted;
+        let mut snapshot = DemoSnapshot::nothing(Instant::now());
+        let mut view = View::new(100, HTTP, snapshot.clone());
+        let accepted = |snapshot: &DemoSnapshot| snapshot.us.accepted;
         assert_eq!(view.per_second(accepted), 0);
+
         for poll in 1..=8 {
-            seen.at += Duration::from_millis(250);
-            seen.us.accepted += if poll <= 4 { 1000 } else { 10 };
-            seen.us.backlog = poll;
-            view.take(seen.clone());
+            snapshot.at += Duration::from_millis(250);
+            snapshot.us.accepted += if poll <= 4 { 1000 } else { 10 };
+            snapshot.us.backlog = poll;
+            view.take(snapshot.clone());
         }
+
         assert_eq!(view.per_second(accepted), 40);
         assert_eq!(view.elapsed(), Duration::from_secs(2));
         assert_eq!(view.backlogs(3), [8, 7, 6]);

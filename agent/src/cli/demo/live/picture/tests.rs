@@ -13,31 +13,33 @@ fn drawn(view: &View, log: &[&str], columns: usize, rows: usize) -> String {
 
 /// The demo after four seconds at 20,000 metrics per second. The link was cut half a second ago.
 fn cut_view() -> View {
-    let mut seen = DemoSnapshot::nothing(Instant::now());
-    for node in [&mut seen.us, &mut seen.eu, &mut seen.consumer] {
+    let mut snapshot = DemoSnapshot::nothing(Instant::now());
+    for node in [&mut snapshot.us, &mut snapshot.eu, &mut snapshot.consumer] {
         node.link = "up".to_owned();
     }
-    let mut view = View::new(20_000, ([127, 0, 0, 1], 9613).into(), seen.clone());
+
+    let mut view = View::new(20_000, ([127, 0, 0, 1], 9613).into(), snapshot.clone());
     for poll in 1..=16 {
-        seen.at += Duration::from_millis(250);
-        seen.us.accepted += 4_500;
-        seen.dmz.accepted += 500;
-        seen.eu.accepted += 500;
-        seen.accepted += 5_000;
-        seen.graphite.metrics += 500;
+        snapshot.at += Duration::from_millis(250);
+        snapshot.us.accepted += 4_500;
+        snapshot.dmz.accepted += 500;
+        snapshot.eu.accepted += 500;
+        snapshot.accepted += 5_000;
+        snapshot.graphite.metrics += 500;
         if poll <= 14 {
-            seen.link_bytes += 50_000;
-            seen.eu.accepted += 4_500;
-            seen.graphite.metrics += 4_500;
+            snapshot.link_bytes += 50_000;
+            snapshot.eu.accepted += 4_500;
+            snapshot.graphite.metrics += 4_500;
         } else {
-            seen.us.backlog += 4_500;
-            seen.us.oldest += Duration::from_millis(250);
-            seen.us.spool_bytes += 60_000;
+            snapshot.us.backlog += 4_500;
+            snapshot.us.oldest += Duration::from_millis(250);
+            snapshot.us.spool_bytes += 60_000;
         }
-        view.take(seen.clone());
+        view.take(snapshot.clone());
     }
-    seen.us.link = "down".to_owned();
-    view.take(seen);
+
+    snapshot.us.link = "down".to_owned();
+    view.take(snapshot);
     view.link_is_cut = true;
     view
 }
@@ -75,15 +77,16 @@ fn a_cut_link() {
 #[test]
 fn finishing() {
     let mut view = cut_view();
-    let mut seen = view.seen().clone();
-    seen.at += Duration::from_millis(250);
-    seen.us.link = "up".to_owned();
-    seen.us.backlog = 0;
-    seen.outstanding = Some(1_234);
-    seen.graphite.copies = 37;
-    view.take(seen);
+    let mut snapshot = view.seen().clone();
+    snapshot.at += Duration::from_millis(250);
+    snapshot.us.link = "up".to_owned();
+    snapshot.us.backlog = 0;
+    snapshot.outstanding = Some(1_234);
+    snapshot.graphite.copies = 37;
+    view.take(snapshot);
     view.link_is_cut = false;
     view.is_finishing = true;
+
     insta::assert_snapshot!(drawn(&view, &[], 50, 15), @r"
     0:04  finishing: 1,234 metrics still in transit
     q quit now, without a result

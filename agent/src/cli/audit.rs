@@ -7,6 +7,7 @@ use std::io::{self, Write};
 use std::path::PathBuf;
 use std::time::Duration;
 
+use anyhow::anyhow;
 use clap::Args;
 use forwarder::humanize::grouped;
 use serde::Serialize;
@@ -71,24 +72,30 @@ pub(super) fn run(arguments: &AuditArguments) -> Result<(), Failure> {
     let mesh = load(&arguments.topology)?;
     for (name, _) in &arguments.url {
         if mesh.consumer(name).is_err() {
-            mesh.agent(name).map_err(|missing| Failure::wrong_node(&arguments.topology, &missing))?;
+            mesh.agent(name).map_err(|error| Failure::wrong_node(&arguments.topology, &error))?;
         }
     }
-    let patience = Patience { silence: arguments.timeout, work: WORK };
-    let options = Options { patience, urls: &arguments.url, tls: &arguments.tls };
+
+    let timeouts = Patience { silence: arguments.timeout, work: WORK };
+    let options = Options { patience: timeouts, urls: &arguments.url, tls: &arguments.tls };
+
+    // The first round shows what the agents have sent.
     let (consumers, mut nodes): (Vec<_>, _) =
-        mesh.roster().members.into_iter().partition(|it| it.is_consumer);
-    let (first, mut unreachable) = options.ask_all(&mesh, &nodes, "numbers.json")?;
-    nodes.retain(|agent| first.contains_key(&agent.name));
+        mesh.roster().members.into_iter().partition(|member| member.is_consumer);
+    let (sender_records, mut unreachable) = options.ask_all(&mesh, &nodes, "numbers.json")?;
+
+    // The second round shows what their next hops have accepted.
+    nodes.retain(|agent| sender_records.contains_key(&agent.name));
     nodes.extend(consumers);
-    let (second, silent) = options.ask_all::<Numbers>(&mesh, &nodes, "numbers.json")?;
+    let (responses, errors) = options.ask_all::<Numbers>(&mesh, &nodes, "numbers.json")?;
     // An unreachable consumer is reported in the finding for the link that leads to it.
-    unreachable.extend(silent.into_iter().filter(|(name, _)| first.contains_key(name)));
-    let unverified = Unverified::merged(second.values().flat_map(|it| it.unverified.clone()));
-    let second = second.into_iter().map(|(node, it)| (node, it.account)).collect();
-    let comparison = Comparison::new(&mesh, &first, &second);
-    let audit =
-        Audit { findings: comparison.findings(), origins: origins(second.values()), unreachable, unverified };
+    unreachable.extend(errors.into_iter().filter(|(name, _)| sender_records.contains_key(name)));
+
+    let unverified = Unverified::merged(responses.values().flat_map(|response| response.unverified.clone()));
+    let receiver_records = responses.into_iter().map(|(node, response)| (node, response.account)).collect();
+    let findings = Comparison::new(&mesh, &sender_records, &receiver_records).findings();
+    let audit = Audit { findings, origins: origins(receiver_records.values()), unreachable, unverified };
+
     let mut out = io::BufWriter::new(io::stdout().lock());
     if arguments.json {
         serde_json::to_writer_pretty(&mut out, &audit)?;
@@ -97,6 +104,7 @@ pub(super) fn run(arguments: &AuditArguments) -> Result<(), Failure> {
         audit.show(&mut out)?;
     }
     out.flush()?;
+
     audit.verdict()
 }
 
@@ -112,28 +120,37 @@ impl Audit {
             self.show_numbers(out, "UNEXPLAINED", unexplained)?;
             self.show_numbers(out, "not provable", not_provable)?;
         }
-        for (agent, why) in &self.unreachable {
-            writeln!(out, "{agent}: cannot be reached: {why}")?;
+
+        for (agent, error) in &self.unreachable {
+            writeln!(out, "{agent}: cannot be reached: {error}")?;
         }
+
         for gap in &self.unverified {
-            let (reason, range) = (gap.describe(), unverified_range(gap, ""));
+            let reason = gap.describe();
+            let range = unverified_range(gap, "");
             writeln!(
                 out,
                 "{}: UNVERIFIED: {reason}, so metrics accepted {range} UTC may be missing",
                 OneLine(&gap.node)
             )?;
         }
-        match (self.unexplained(), self.unreachable.is_empty()) {
-            (0, _) if !self.unverified.is_empty() => {
-                return writeln!(
-                    out,
-                    "The remaining records account for every batch, but do not cover the unverified ranges."
-                );
-            }
-            (0, true) => return writeln!(out, "No unexplained batches."),
-            (0, false) => return writeln!(out, "No unexplained batches on the agents that responded."),
-            _ => {}
+
+        self.write_conclusion(out)
+    }
+
+    /// Prints that every batch is accounted for, or advice for the unexplained batches.
+    fn write_conclusion(&self, out: &mut impl Write) -> io::Result<()> {
+        if self.unexplained() == 0 {
+            let conclusion = if !self.unverified.is_empty() {
+                "The remaining records account for every batch, but do not cover the unverified ranges."
+            } else if self.unreachable.is_empty() {
+                "No unexplained batches."
+            } else {
+                "No unexplained batches on the agents that responded."
+            };
+            return writeln!(out, "{conclusion}");
         }
+
         if self.findings.iter().any(|finding| finding.to.is_none() && !finding.unexplained.is_empty()) {
             writeln!(out, "{GONE}")?;
         }
@@ -144,24 +161,25 @@ impl Audit {
     }
 
     /// Prints one line per epoch, or one summary line for an origin with many epochs (after a spool loss, for example).
-    fn show_numbers(&self, out: &mut impl Write, what: &str, numbers: &NumberSet) -> io::Result<()> {
+    fn show_numbers(&self, out: &mut impl Write, label: &str, numbers: &NumberSet) -> io::Result<()> {
         let mut origins: BTreeMap<&str, Vec<_>> = BTreeMap::new();
         for (epoch, ranges) in numbers.epochs() {
             let origin = self.origins.get(epoch).map_or("unknown", String::as_str);
             origins.entry(origin).or_default().push((epoch, ranges));
         }
+
         for (origin, epochs) in origins {
             if epochs.len() > EPOCHS_SHOWN {
                 let batches = grouped(epochs.iter().map(|(_, ranges)| ranges.count()).sum());
                 writeln!(
                     out,
-                    "    {what}: origin {origin}, {batches} batches in {} epochs; use --json to list them",
+                    "    {label}: origin {origin}, {batches} batches in {} epochs; use --json to list them",
                     epochs.len()
                 )?;
                 continue;
             }
             for (epoch, ranges) in epochs {
-                writeln!(out, "    {what}: origin {origin}, epoch {epoch}, numbers {ranges}")?;
+                writeln!(out, "    {label}: origin {origin}, epoch {epoch}, numbers {ranges}")?;
             }
         }
         Ok(())
@@ -173,14 +191,15 @@ impl Audit {
 
     /// Fails if any batch is unexplained or no agent responded.
     fn verdict(&self) -> Result<(), Failure> {
-        let unexplained = self.unexplained();
-        let error = match (self.findings.is_empty(), unexplained) {
-            (true, _) => anyhow::anyhow!("no agent can be reached"),
-            (false, 0) => return Ok(()),
-            (false, 1) => anyhow::anyhow!("1 batch is unexplained"),
-            (false, more) => anyhow::anyhow!("{} batches are unexplained", grouped(more)),
-        };
-        Err(error.into())
+        if self.findings.is_empty() {
+            return Err(anyhow!("no agent can be reached").into());
+        }
+
+        match self.unexplained() {
+            0 => Ok(()),
+            1 => Err(anyhow!("1 batch is unexplained").into()),
+            count => Err(anyhow!("{} batches are unexplained", grouped(count)).into()),
+        }
     }
 }
 
@@ -203,7 +222,7 @@ mod tests {
     #[test]
     fn the_numbers_of_many_epochs_take_one_line() {
         let numbers =
-            |epochs: u64| NumberSet::from_iter((0..epochs).map(|epoch| (epoch.to_string(), vec![(1, 7)])));
+            |epochs: u64| (0..epochs).map(|epoch| (epoch.to_string(), vec![(1, 7)])).collect::<NumberSet>();
         let finding = |agent: &str, to: Option<&str>, unexplained| Finding {
             agent: agent.to_owned(),
             to: to.map(str::to_owned),
@@ -214,15 +233,17 @@ mod tests {
         let findings = vec![finding("us", Some("eu"), numbers(1)), finding("us", Some("hub"), numbers(4))];
         let origins = (0..4).map(|epoch: u64| (epoch.to_string(), "us".to_owned())).collect();
         let audit = Audit { findings, origins, unreachable: BTreeMap::new(), unverified: Vec::new() };
-        let mut shown = Vec::new();
-        audit.show(&mut shown).unwrap();
-        let shown = String::from_utf8(shown).unwrap();
+
+        let mut output = Vec::new();
+        audit.show(&mut output).unwrap();
+        let output = String::from_utf8(output).unwrap();
+
         let expected = "us -> eu: 7 batches confirmed: 7 UNEXPLAINED
     UNEXPLAINED: origin us, epoch 0, numbers 1-7
 us -> hub: 7 batches confirmed: 7 UNEXPLAINED
     UNEXPLAINED: origin us, 28 batches in 4 epochs; use --json to list them
 A next hop has confirmed";
-        assert!(shown.starts_with(expected), "{shown}");
+        assert!(output.starts_with(expected), "{output}");
         assert!(audit.verdict().is_err());
     }
 

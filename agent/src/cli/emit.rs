@@ -22,9 +22,9 @@ use topology::text::BYTE_ORDER_MARK;
 use crate::cli::emit::producer::Producer;
 use crate::cli::emit::stream::stream;
 use crate::cli::one_line::OneLine;
-use crate::cli::print_error;
 use crate::cli::reach::block_on;
 use crate::cli::tls::TlsArguments;
+use crate::cli::{EXIT_FAILURE, EXIT_USAGE, print_error};
 
 /// The default ports of STOMP and of STOMP over TLS.
 const STOMP_PORT: u16 = 61613;
@@ -90,22 +90,25 @@ enum EmitError {
 /// otherwise. A failure prints one line to standard error.
 pub(super) fn run(args: &EmitArguments) -> ExitCode {
     let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
+
     let is_file = fstat(io::stdin()).is_ok_and(|status| FileType::from_raw_mode(status.st_mode).is_file());
     // In a regular file, EOF terminates the last line. In a pipe it does not: the writer may have died mid-line.
     let input = io::stdin().chain(if is_file { &b"\n"[..] } else { b"" });
-    let done = match block_on(emit(args, &host, &Clock::system(), input)) {
-        Ok(done) => done,
-        Err(error) => return print_error(&format!("packetboat: cannot start: {error}"), 1),
+
+    let result = match block_on(emit(args, &host, &Clock::system(), input)) {
+        Ok(result) => result,
+        Err(error) => return print_error(&format!("packetboat: cannot start: {error}"), EXIT_FAILURE),
     };
-    match done {
+
+    match result {
         Ok(None) => ExitCode::SUCCESS,
-        Ok(Some(taken)) => {
+        Ok(Some(summary)) => {
             // A closed standard output does not make the command fail.
-            drop(writeln!(io::stdout(), "{taken}"));
+            drop(writeln!(io::stdout(), "{summary}"));
             ExitCode::SUCCESS
         }
         Err(error) => {
-            let code = if matches!(error, EmitError::Usage(_)) { 2 } else { 1 };
+            let code = if matches!(error, EmitError::Usage(_)) { EXIT_USAGE } else { EXIT_FAILURE };
             print_error(&format!("packetboat: {}", OneLine(error)), code)
         }
     }
@@ -120,8 +123,9 @@ async fn emit(
 ) -> Result<Option<String>, EmitError> {
     match (args.name.as_str(), args.value.as_deref()) {
         ("-", None) => {
-            let taken = stream(args.connect().await?, args.prefix.as_deref(), clock, input).await?;
-            Ok(Some(taken.to_string()))
+            let producer = args.connect().await?;
+            let counts = stream(producer, args.prefix.as_deref(), clock, input).await?;
+            Ok(Some(counts.to_string()))
         }
         ("-", Some(_)) => {
             Err(EmitError::Usage("with `-`, values are read from standard input; remove the value argument"))
@@ -129,10 +133,9 @@ async fn emit(
         (_, None) => Err(EmitError::Usage("a value is missing; see `packetboat emit --help`")),
         ("", _) => Err(EmitError::Name(String::new())),
         (name, Some(value)) => {
-            // `$(cat FILE)` preserves the byte-order mark and CR of a file saved on Windows.
-            let [name, value] =
-                [name, value].map(|it| it.trim_start_matches(BYTE_ORDER_MARK).trim_end_matches('\r'));
-            let line = metric_line(&args.full_name(name, host), value, clock.now_seconds())?;
+            let full_name = args.full_name(trim_argument(name), host);
+            let line = metric_line(&full_name, trim_argument(value), clock.now_seconds())?;
+
             timeout(args.timeout, send_one(args, &line)).await.map_err(|_| {
                 let limit = Rounded(args.timeout);
                 anyhow!(
@@ -145,16 +148,22 @@ async fn emit(
     }
 }
 
+/// Removes the byte-order mark and CR that `$(cat FILE)` preserves from a file saved on Windows.
+fn trim_argument(argument: &str) -> &str {
+    argument.trim_start_matches(BYTE_ORDER_MARK).trim_end_matches('\r')
+}
+
 async fn send_one(args: &EmitArguments, line: &[u8]) -> Result<()> {
     let mut producer = args.connect().await?;
     producer.send(line);
     producer.all_answered().await?;
-    let refused = producer.refused;
+    let rejected_lines = producer.refused;
     producer.leave().await;
-    let to = args.endpoint();
+
+    let endpoint = args.endpoint();
     ensure!(
-        refused == 0,
-        "{to} rejected the metric; run `packetboat spool dead-letters` on that host to see why"
+        rejected_lines == 0,
+        "{endpoint} rejected the metric; run `packetboat spool dead-letters` on that host to see why"
     );
     Ok(())
 }
@@ -169,10 +178,11 @@ fn metric_line(name: &str, value: &str, now_seconds: i64) -> Result<Vec<u8>, Emi
     if !is_field(name) {
         return Err(EmitError::Name(name.to_owned()));
     }
-    let mut checked = Checked::default();
-    line::check(format!("{name} {value} {now_seconds}").as_bytes(), now_seconds, &mut checked);
-    match checked.refused.first().map(|refused| refused.reason) {
-        None if checked.count() == 1 => Ok(checked.lines),
+
+    let mut validated = Checked::default();
+    line::check(format!("{name} {value} {now_seconds}").as_bytes(), now_seconds, &mut validated);
+    match validated.refused.first().map(|rejection| rejection.reason) {
+        None if validated.count() == 1 => Ok(validated.lines),
         None | Some(Reason::Value) => Err(EmitError::Value(value.to_owned())),
         Some(Reason::Timestamp) => Err(EmitError::Clock),
         Some(_) => Err(EmitError::Name(name.to_owned())),
@@ -195,8 +205,8 @@ impl EmitArguments {
     }
 
     fn endpoint(&self) -> Endpoint {
-        let usual = if self.is_tls() { STOMP_TLS_PORT } else { STOMP_PORT };
-        Endpoint { host: self.to.host.clone(), port: self.to.port.map_or(usual, NonZero::get) }
+        let default_port = if self.is_tls() { STOMP_TLS_PORT } else { STOMP_PORT };
+        Endpoint { host: self.to.host.clone(), port: self.to.port.map_or(default_port, NonZero::get) }
     }
 
     async fn connect(&self) -> Result<Producer> {
@@ -206,7 +216,7 @@ impl EmitArguments {
             login: self.login.clone(),
             passcode_file: self.passcode_file.clone(),
             is_agent: true,
-            tls: self.is_tls().then(|| self.tls_files.client()),
+            tls: if self.is_tls() { Some(self.tls_files.client()) } else { None },
             ..StompUpstream::default()
         };
         Producer::connect(&upstream, &self.destination, self.timeout).await
@@ -222,17 +232,22 @@ struct Address {
 
 /// Parses `HOST`, `HOST:PORT`, `[IPV6]` and `[IPV6]:PORT`.
 fn address(text: &str) -> Result<Address, String> {
-    let wrong = || "expected HOST:PORT, such as packetboat-1.us.example.net:61613 or [::1]:61613".to_owned();
+    let syntax_error =
+        || "expected HOST:PORT, such as packetboat-1.us.example.net:61613 or [::1]:61613".to_owned();
     let (host, rest) = match text.strip_prefix('[').and_then(|rest| rest.split_once(']')) {
         Some(parts) => parts,
         None => text.split_at(text.find(':').unwrap_or(text.len())),
     };
     if host.is_empty() {
-        return Err(wrong());
+        return Err(syntax_error());
     }
+
     let port = match rest {
         "" => None,
-        _ => Some(rest.strip_prefix(':').and_then(|port| port.parse().ok()).ok_or_else(wrong)?),
+        _ => {
+            let digits = rest.strip_prefix(':').ok_or_else(syntax_error)?;
+            Some(digits.parse().map_err(|_| syntax_error())?)
+        }
     };
     Ok(Address { host: host.to_owned(), port })
 }

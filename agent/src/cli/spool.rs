@@ -7,8 +7,11 @@ use std::io::{self, Write};
 use std::path::PathBuf;
 use std::time::Duration;
 
+use anyhow::anyhow;
 use clap::Subcommand;
+use forwarder::humanize::grouped;
 use forwarder::{Clock, Wall};
+use spool::{BatchFilter, ChangeError, DeadLetter, Inspection, RestingBatch, StoredBatch};
 
 use crate::cli::Failure;
 use crate::cli::one_line::OneLine;
@@ -16,8 +19,6 @@ use crate::cli::spool::change::{DiscardArguments, MoveArguments, RetryArguments}
 pub(super) use crate::cli::spool::change::{answer_of, ask_agent};
 use crate::cli::spool::replay::ReplayArguments;
 use crate::node::control::Request;
-use forwarder::humanize::grouped;
-use spool::{BatchFilter, ChangeError, DeadLetter, Inspection, RestingBatch, StoredBatch};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum SpoolCommand {
@@ -100,7 +101,8 @@ pub(super) fn run(command: &SpoolCommand) -> Result<(), Failure> {
 }
 
 fn status(spool: &Inspection) -> Result<(), Failure> {
-    let number = |number: i64| grouped(number.unsigned_abs());
+    let format_count = |count: i64| grouped(count.unsigned_abs());
+
     let mut out = io::stdout().lock();
     writeln!(
         out,
@@ -112,29 +114,34 @@ fn status(spool: &Inspection) -> Result<(), Failure> {
             out,
             "{:<24} {:>14} {:>10} {:>16} {:>14} {:>12} {:>12} {:>12} {:>12}",
             link.name,
-            number(link.backlog.lines),
-            number(link.backlog.batches),
-            number(link.backlog.bytes),
-            number(link.delivered.lines),
-            number(link.held.lines),
-            number(link.aside.lines),
-            number(link.dropped_lines()),
-            number(link.unacknowledged_lines())
+            format_count(link.backlog.lines),
+            format_count(link.backlog.batches),
+            format_count(link.backlog.bytes),
+            format_count(link.delivered.lines),
+            format_count(link.held.lines),
+            format_count(link.aside.lines),
+            format_count(link.dropped_lines()),
+            format_count(link.unacknowledged_lines())
         )?;
     }
     Ok(())
 }
 
 fn verify(spool: &Inspection) -> Result<(), Failure> {
-    let faults = spool.verify()?;
+    let errors = spool.verify()?;
     let mut out = io::stdout().lock();
-    if !faults.is_empty() {
-        // A closed standard output does not change the exit code.
-        drop(faults.iter().try_for_each(|fault| writeln!(out, "{fault}")));
-        return Err(anyhow::anyhow!("found {} errors in the spool", faults.len()).into());
+    if errors.is_empty() {
+        writeln!(out, "no errors: the counters match the rows, and every batch matches its checksum")?;
+        return Ok(());
     }
-    writeln!(out, "no errors: the counters match the rows, and every batch matches its checksum")?;
-    Ok(())
+
+    for error in &errors {
+        // A closed standard output does not change the exit code.
+        if writeln!(out, "{error}").is_err() {
+            break;
+        }
+    }
+    Err(anyhow!("found {} errors in the spool", errors.len()).into())
 }
 
 fn export(arguments: &ExportArguments) -> Result<(), Failure> {
@@ -142,52 +149,61 @@ fn export(arguments: &ExportArguments) -> Result<(), Failure> {
     let spool_file = Inspection::open(&spool.dir)?;
     if let Some(name) = link {
         // An empty export would suggest that the link has no backlog.
-        let known: Vec<String> = spool_file.links()?.into_iter().map(|link| link.name).collect();
-        if !known.contains(name) {
-            return Err(anyhow::Error::from(ChangeError::NoSuchLink { name: name.clone(), known }).into());
+        let known_links: Vec<String> = spool_file.links()?.into_iter().map(|link| link.name).collect();
+        if !known_links.contains(name) {
+            return Err(anyhow::Error::from(ChangeError::NoSuchLink {
+                name: name.clone(),
+                known: known_links,
+            })
+            .into());
         }
     }
-    let all = !(*waiting || *unacknowledged || *set_aside || *resting);
+
+    let exports_all = !(*waiting || *unacknowledged || *set_aside || *resting);
     // Retry backoff state exists only in a running agent.
-    let resting: Option<Vec<RestingBatch>> =
+    let batches_in_backoff: Option<Vec<RestingBatch>> =
         if *resting { ask_agent(&spool.dir, &Request::Resting)? } else { None };
     let filter = BatchFilter {
         link: link.as_deref(),
-        waiting: *waiting || all,
-        unacknowledged: *unacknowledged || *waiting || all,
-        set_aside: *set_aside || all,
-        resting: resting.as_deref().unwrap_or_default(),
+        waiting: *waiting || exports_all,
+        unacknowledged: *unacknowledged || *waiting || exports_all,
+        set_aside: *set_aside || exports_all,
+        resting: batches_in_backoff.as_deref().unwrap_or_default(),
     };
+
     let mut out = io::BufWriter::new(io::stdout().lock());
-    let mut unreadable = 0_u64;
-    let shown = spool_file.batches(&filter, |StoredBatch { number, queue, lines, .. }| match lines {
+    let mut unreadable_batches = 0_u64;
+    let result = spool_file.batches(&filter, |StoredBatch { number, queue, lines, .. }| match lines {
         Ok(lines) if *numbers => {
             let number = number.shown();
-            let mut each = lines.split_inclusive(|&byte| byte == b'\n');
-            each.try_for_each(|line| write!(out, "{number}\t{queue}\t").and_then(|()| out.write_all(line)))
+            for line in lines.split_inclusive(|&byte| byte == b'\n') {
+                write!(out, "{number}\t{queue}\t")?;
+                out.write_all(line)?;
+            }
+            Ok(())
         }
         Ok(lines) => out.write_all(&lines),
         Err(error) => {
-            unreadable += 1;
+            unreadable_batches += 1;
             // If standard error is closed, the exit code still reports the failure.
             drop(writeln!(io::stderr(), "batch {} cannot be read: {error}", number.shown()));
             Ok(())
         }
     });
-    match unreadable {
-        0 => {
-            shown?;
-            out.flush()?;
-            if filter.unacknowledged {
-                change::ensure_none_evicted(&spool.dir, link.as_deref())?;
-            }
-            Ok(())
-        }
-        count => {
-            Err(anyhow::anyhow!("{count} batches cannot be read; run `packetboat spool verify` for details")
-                .into())
-        }
+
+    // Report corruption even if writing has failed too.
+    if unreadable_batches > 0 {
+        let error =
+            anyhow!("{unreadable_batches} batches cannot be read; run `packetboat spool verify` for details");
+        return Err(error.into());
     }
+    result?;
+    out.flush()?;
+
+    if filter.unacknowledged {
+        change::ensure_none_evicted(&spool.dir, link.as_deref())?;
+    }
+    Ok(())
 }
 
 fn dead_letters(spool: &Inspection, since: Duration, json: bool) -> Result<(), Failure> {
@@ -206,9 +222,12 @@ fn dead_letters(spool: &Inspection, since: Duration, json: bool) -> Result<(), F
 
 /// Writes the timestamp, input, sender, reason, line and optional hint, tab-separated for use with `cut`.
 fn show(out: &mut impl Write, letter: &DeadLetter) -> io::Result<()> {
-    let at = humantime::format_rfc3339_millis(std::time::UNIX_EPOCH + letter.at_ms.since(Wall::EPOCH));
+    let timestamp = humantime::format_rfc3339_millis(std::time::UNIX_EPOCH + letter.at_ms.since(Wall::EPOCH));
     let DeadLetter { input, sender, reason, line, hint, .. } = letter;
-    let (sender, reason, line) = (OneLine(sender), OneLine(reason), OneLine(line));
+    let sender = OneLine(sender);
+    let reason = OneLine(reason);
+    let line = OneLine(line);
     let hint = hint.map(|hint| format!("\t({hint})")).unwrap_or_default();
-    writeln!(out, "{at}\t{input}\t{sender}\t{reason}\t{line}{hint}")
+
+    writeln!(out, "{timestamp}\t{input}\t{sender}\t{reason}\t{line}{hint}")
 }

@@ -63,48 +63,70 @@ struct Receiver<'a> {
 type CompleteOrigins = HashMap<String, HashSet<String>>;
 
 impl<'a> Comparison<'a> {
-    pub(super) fn new(mesh: &'a Mesh, first: &'a Accounts, second: &'a Accounts) -> Self {
-        let mut fetchers = HashMap::from_iter(mesh.brokers.iter().map(|it| (&*it.name, BTreeSet::new())));
-        let collects =
-            mesh.agents.iter().flat_map(|by| by.collect.iter().map(move |it| (&it.from, &by.name)));
-        for (from, by) in collects.chain(mesh.consumers.iter().map(|it| (&it.from, &it.name))) {
-            fetchers.entry(&**from).and_modify(|nodes| _ = nodes.insert(&**by));
+    pub(super) fn new(mesh: &'a Mesh, sender_records: &'a Accounts, receiver_records: &'a Accounts) -> Self {
+        let mut fetchers: HashMap<&str, BTreeSet<&str>> =
+            mesh.brokers.iter().map(|broker| (broker.name.as_str(), BTreeSet::new())).collect();
+        for agent in &mesh.agents {
+            for source in &agent.collect {
+                if let Some(readers) = fetchers.get_mut(source.from.as_str()) {
+                    readers.insert(&agent.name);
+                }
+            }
         }
-        let second = second.iter().map(|(name, account)| {
-            let taken = numbers(records(account, Kind::Taken));
-            (&**name, Receiver { account, taken, forgotten: numbers(forgotten(account, Kind::Taken)) })
-        });
-        Self { paths: Paths::of(mesh), fetchers, first, second: second.collect() }
+        for consumer in &mesh.consumers {
+            if let Some(readers) = fetchers.get_mut(consumer.from.as_str()) {
+                readers.insert(&consumer.name);
+            }
+        }
+
+        let mut receivers = HashMap::new();
+        for (name, account) in receiver_records {
+            let receiver = Receiver {
+                account,
+                taken: numbers(records(account, Kind::Taken)),
+                forgotten: numbers(forgotten(account, Kind::Taken)),
+            };
+            receivers.insert(name.as_str(), receiver);
+        }
+
+        Self { paths: Paths::of(mesh), fetchers, first: sender_records, second: receivers }
     }
 
     /// Returns one finding per reachable agent and one per link.
     pub(super) fn findings(&self) -> Vec<Finding> {
-        let (mut findings, mut complete_origins) = (Vec::new(), CompleteOrigins::new());
+        let mut findings = Vec::new();
+        let mut complete_origins = CompleteOrigins::new();
+
         for agent in &self.paths.mesh().agents {
             let Some(account) = self.first.get(&agent.name) else {
                 findings.extend(self.known_behind(agent, &mut complete_origins));
                 continue;
             };
             findings.push(of_agent(&agent.name, account));
-            let mut ways = self.next_hops(agent);
+
+            let mut next_hops = self.next_hops(agent);
             for name in account.records.keys() {
                 if let Record::Confirmed(to) = Record::of(name) {
-                    ways.insert(to.to_owned());
+                    next_hops.insert(to.to_owned());
                 }
             }
-            findings.extend(ways.iter().map(|to| self.of_link(&agent.name, to, account)));
+            findings.extend(next_hops.iter().map(|to| self.of_link(&agent.name, to, account)));
         }
+
         findings
     }
 
     /// Returns the next hops of each of the agent's backlogs, comma-separated as in its record names.
     fn next_hops(&self, agent: &Agent) -> BTreeSet<String> {
-        let served = self.paths.mesh().queues.iter().filter(|_| agent.serve).map(|queue| {
-            let fetchers: Vec<_> =
-                self.paths.fetchers(&agent.name, &queue.name).iter().map(|(by, _)| *by).collect();
-            fetchers.join(",")
-        });
-        agent.forward.iter().map(|link| link.to.join(",")).chain(served).collect()
+        let mut next_hops: BTreeSet<_> = agent.forward.iter().map(|link| link.to.join(",")).collect();
+        if agent.serve {
+            for queue in &self.paths.mesh().queues {
+                let fetchers: Vec<_> =
+                    self.paths.fetchers(&agent.name, &queue.name).iter().map(|(name, _)| *name).collect();
+                next_hops.insert(fetchers.join(","));
+            }
+        }
+        next_hops
     }
 
     /// Compares the batches that the next hops `to` confirmed with the batches that they recorded as accepted.
@@ -116,40 +138,48 @@ impl<'a> Comparison<'a> {
             summary: format!("{} confirmed", batches(confirmed.count())),
             ..Finding::default()
         };
-        let behind =
-            |name| self.fetchers.get(name).map_or(vec![name], |nodes| nodes.iter().copied().collect());
-        let takers = Vec::from_iter(to.split(',').flat_map(behind));
-        if let Some(why) = self.have_no_record(to, &takers) {
-            finding.summary += &format!("; not provable, because {why}");
+
+        // A broker keeps no records, so the nodes that consume from it take its place.
+        let mut receiver_names: Vec<&str> = Vec::new();
+        for name in to.split(',') {
+            match self.fetchers.get(name) {
+                Some(readers) => receiver_names.extend(readers),
+                None => receiver_names.push(name),
+            }
+        }
+        if let Some(reason) = self.have_no_record(to, &receiver_names) {
+            finding.summary += &format!("; not provable, because {reason}");
             return finding;
         }
-        let (receivers, are_all) = self.receivers(agent, &takers);
-        let taken = confirmed.found_in(receivers.iter().map(|receiver| &receiver.taken));
-        let missing = confirmed.difference(&taken);
+
+        let (receivers, all_responded) = self.receivers(agent, &receiver_names);
+        let accepted = confirmed.found_in(receivers.iter().map(|receiver| &receiver.taken));
+        let missing = confirmed.difference(&accepted);
         let too_old = too_old(&missing, account, &receivers);
         let missing = missing.difference(&too_old);
+
         // Consumers from older releases keep records only while they have a ring.
-        let has_ring = to.split(',').any(|name| self.paths.agent(name).is_some_and(|it| it.is_consumer));
-        let before_ring = if has_ring { missing.before(&taken) } else { NumberSet::default() };
-        let (why, forgotten) = if !are_all {
+        let has_ring = to.split(',').any(|name| self.paths.agent(name).is_some_and(|node| node.is_consumer));
+        let before_ring = if has_ring { missing.before(&accepted) } else { NumberSet::default() };
+
+        let (reason, unprovable) = if !all_responded {
             ("not provable, because a node cannot be reached", missing.clone())
         } else if to.split(',').any(|name| self.fetchers.contains_key(name)) {
             ("not consumed (queued or lost at the broker)", missing.clone())
-        } else if takers.iter().any(|name| self.paths.agent(name).is_none()) {
+        } else if receiver_names.iter().any(|name| self.paths.agent(name).is_none()) {
             // A consumer keeps running without updating its record while its disk is full.
             ("not recorded by a consumer", missing.clone())
         } else {
-            (
-                "no longer provable",
-                missing.found_in(receivers.iter().map(|it| &it.forgotten)).union(&before_ring),
-            )
+            let evicted = missing.found_in(receivers.iter().map(|receiver| &receiver.forgotten));
+            ("no longer provable", evicted.union(&before_ring))
         };
-        (finding.not_provable, finding.unexplained) =
-            (missing.intersection(&forgotten), missing.difference(&forgotten));
+        finding.not_provable = missing.intersection(&unprovable);
+        finding.unexplained = missing.difference(&unprovable);
+
         let parts = [
-            (&taken, "accepted"),
+            (&accepted, "accepted"),
             (&too_old, "older than the receiver's records"),
-            (&finding.not_provable, why),
+            (&finding.not_provable, reason),
             (&finding.unexplained, "UNEXPLAINED"),
         ];
         finding.summary += &in_words(&parts);
@@ -158,56 +188,82 @@ impl<'a> Comparison<'a> {
 
     /// Returns the records of the nodes that may have accepted batches over a link. If one is unreachable, the records
     /// of its next hops are used instead, and the second value is false.
-    fn receivers(&self, agent: &str, takers: &[&str]) -> (Vec<&Receiver<'a>>, bool) {
-        let (mut names, mut are_all) = (BTreeSet::new(), true);
-        for &name in takers {
+    fn receivers(&self, agent: &str, receiver_names: &[&str]) -> (Vec<&Receiver<'a>>, bool) {
+        let mut names = BTreeSet::new();
+        let mut all_responded = true;
+        for &name in receiver_names {
             names.insert(name.to_owned());
-            if !self.second.contains_key(name) {
-                are_all = false;
-                let behind = self.paths.agent(name).map(|away| self.next_hops(away)).unwrap_or_default();
-                names.extend(behind.iter().flat_map(|to| to.split(',')).map(str::to_owned));
+            if self.second.contains_key(name) {
+                continue;
+            }
+
+            all_responded = false;
+            if let Some(unreachable_agent) = self.paths.agent(name) {
+                for to in self.next_hops(unreachable_agent) {
+                    names.extend(to.split(',').map(str::to_owned));
+                }
             }
         }
         names.remove(agent);
-        (names.iter().filter_map(|name| self.second.get(&**name)).collect(), are_all)
+
+        let receivers = names.iter().filter_map(|name| self.second.get(name.as_str())).collect();
+        (receivers, all_responded)
     }
 
-    /// Returns the reason if delivery to the next hops `to` cannot be verified. `takers` lists those next hops, with
+    /// Returns the reason if delivery to the next hops `to` cannot be verified. `receiver_names` lists those next hops, with
     /// each broker replaced by the nodes that consume from it.
-    fn have_no_record(&self, to: &str, takers: &[&str]) -> Option<String> {
-        let has_record = |name: &&str| {
-            self.paths.agent(name).is_some() || self.second.get(name).is_some_and(|it| !it.taken.is_empty())
-        };
-        let unknown = takers.iter().find(|name| self.paths.mesh().nodes().all(|node| node.name != **name));
-        match (unknown, takers.first()) {
-            (Some(&""), _) => Some("only nodes record sequence numbers".to_owned()),
-            (Some(name), _) => Some(format!("`{name}` is not in the topology")),
-            (None, None) => Some(format!("no node consumes from broker `{to}`")),
-            (None, Some(first)) => (!takers.iter().any(has_record))
-                .then(|| format!("consumer `{first}` reports no sequence numbers")),
+    fn have_no_record(&self, to: &str, receiver_names: &[&str]) -> Option<String> {
+        let unknown_name =
+            receiver_names.iter().find(|name| self.paths.mesh().nodes().all(|node| node.name != **name));
+        match unknown_name {
+            Some(&"") => return Some("only nodes record sequence numbers".to_owned()),
+            Some(name) => return Some(format!("`{name}` is not in the topology")),
+            None => {}
         }
+
+        let Some(first_name) = receiver_names.first() else {
+            return Some(format!("no node consumes from broker `{to}`"));
+        };
+
+        let has_records = receiver_names.iter().any(|name| {
+            self.paths.agent(name).is_some()
+                || self.second.get(name).is_some_and(|receiver| !receiver.taken.is_empty())
+        });
+        if has_records {
+            return None;
+        }
+        Some(format!("consumer `{first_name}` reports no sequence numbers"))
     }
 
     /// Reports on an unreachable agent from the records of its next hops. If one next hop receives all its batches, a
     /// gap in the sequence is a batch that may still be queued.
     fn known_behind(&self, agent: &Agent, complete_origins: &mut CompleteOrigins) -> Vec<Finding> {
-        let finding = |to: String| {
-            let taken = numbers(self.second.get(&*to)?.account.records.get(&agent.name));
-            let gaps = taken.gaps();
-            let find = |to: &String| self.paths.complete_origins(to).into_iter().collect();
-            let is_whole = gaps.is_empty()
-                || complete_origins.entry(to.clone()).or_insert_with_key(find).contains(&agent.name);
-            let missing = if is_whole { gaps } else { NumberSet::default() };
-            let parts = [(&taken, "accepted"), (&missing, "missing (may still be queued)")];
-            Some(Finding {
+        let mut findings = Vec::new();
+        for to in self.next_hops(agent) {
+            let Some(receiver) = self.second.get(to.as_str()) else { continue };
+            let accepted = numbers(receiver.account.records.get(&agent.name));
+
+            let mut missing = accepted.gaps();
+            if !missing.is_empty() {
+                let origins = complete_origins
+                    .entry(to.clone())
+                    .or_insert_with(|| self.paths.complete_origins(&to).into_iter().collect());
+                if !origins.contains(&agent.name) {
+                    // The batches in the gaps may have taken another route.
+                    missing = NumberSet::default();
+                }
+            }
+
+            let parts = [(&accepted, "accepted"), (&missing, "missing (may still be queued)")];
+            findings.push(Finding {
                 agent: agent.name.clone(),
                 summary: format!("`{}` cannot be reached{}", agent.name, in_words(&parts)),
                 to: Some(to),
                 not_provable: missing,
                 ..Finding::default()
-            })
-        };
-        self.next_hops(agent).into_iter().filter_map(finding).collect()
+            });
+        }
+        findings
     }
 }
 
@@ -217,42 +273,53 @@ fn too_old(missing: &NumberSet, sender: &NumberAccount, receivers: &[&Receiver<'
     if missing.is_empty() {
         return NumberSet::default();
     }
+
     let origins = origins([sender]);
     missing.of_epochs(|epoch| {
         let earliest = sender.epochs.get(epoch).and_then(|times| times.first_ms).unwrap_or(Wall::MIN);
         let origin = origins.get(epoch).map(String::as_str);
-        receivers.iter().any(|receiver| receiver.account.forgotten_until(epoch, origin) >= Some(earliest))
+        receivers
+            .iter()
+            .filter_map(|receiver| receiver.account.forgotten_until(epoch, origin))
+            .any(|evicted_until| evicted_until >= earliest)
     })
 }
 
 /// Checks that every batch that an agent accepted has a known outcome.
 fn of_agent(name: &str, account: &NumberAccount) -> Finding {
-    let [taken, numbered, left] =
-        [Kind::Taken, Kind::Numbered, Kind::Left].map(|kind| numbers(records(account, kind)));
-    let kept = numbers([&account.kept]);
+    let received = numbers(records(account, Kind::Taken));
+    let numbered = numbers(records(account, Kind::Numbered));
+    let departed = numbers(records(account, Kind::Left));
+    let in_spool = numbers([&account.kept]);
     // A batch can stay queued after its epoch has been evicted from the records.
-    let came = taken.union(&numbered).union(&kept);
+    let accepted = received.union(&numbered).union(&in_spool);
+
     let dropped = numbers(
         [Record::Dropped, Record::Lost].iter().filter_map(|record| account.records.get(&record.to_string())),
     );
-    let joined = numbered
-        .intersection(&numbers(account.records.get(&Record::Renumbered.to_string())))
-        .difference(&dropped);
-    let missing = came.difference(&kept).difference(&left);
-    let (why, forgotten) = match account.is_salvaging {
-        true => ("not provable until its corrupt spool is salvaged", missing.clone()),
-        false => ("no longer provable", numbers(forgotten(account, Kind::Left))),
+    let renumbered = numbers(account.records.get(&Record::Renumbered.to_string()));
+    let merged = numbered.intersection(&renumbered).difference(&dropped);
+    let forwarded =
+        accepted.intersection(&departed).difference(&dropped).difference(&in_spool).difference(&merged);
+
+    let missing = accepted.difference(&in_spool).difference(&departed);
+    let (reason, unprovable) = if account.is_salvaging {
+        ("not provable until its corrupt spool is salvaged", missing.clone())
+    } else {
+        ("no longer provable", numbers(forgotten(account, Kind::Left)))
     };
-    let (not_provable, unexplained) = (missing.intersection(&forgotten), missing.difference(&forgotten));
+    let not_provable = missing.intersection(&unprovable);
+    let unexplained = missing.difference(&unprovable);
+
     let parts = [
-        (&came.intersection(&left).difference(&dropped).difference(&kept).difference(&joined), "forwarded"),
-        (&joined.difference(&kept), "merged into other batches"),
-        (&came.intersection(&kept), "in its spool"),
-        (&came.intersection(&dropped).difference(&kept), "dropped (see `packetboat outages`)"),
-        (&not_provable, why),
+        (&forwarded, "forwarded"),
+        (&merged.difference(&in_spool), "merged into other batches"),
+        (&accepted.intersection(&in_spool), "in its spool"),
+        (&accepted.intersection(&dropped).difference(&in_spool), "dropped (see `packetboat outages`)"),
+        (&not_provable, reason),
         (&unexplained, "UNEXPLAINED"),
     ];
-    let summary = format!("{} accepted{}", batches(came.count()), in_words(&parts));
+    let summary = format!("{} accepted{}", batches(accepted.count()), in_words(&parts));
     Finding { agent: name.to_owned(), to: None, summary, unexplained, not_provable }
 }
 
@@ -282,13 +349,20 @@ fn kind(record: &str) -> Option<Kind> {
     }
 }
 
-fn records(account: &NumberAccount, wanted: Kind) -> impl Iterator<Item = &EpochNumbers> {
-    account.records.iter().filter(move |(record, _)| kind(record) == Some(wanted)).map(|(_, numbers)| numbers)
+fn records(account: &NumberAccount, wanted_kind: Kind) -> impl Iterator<Item = &EpochNumbers> {
+    account
+        .records
+        .iter()
+        .filter(move |(record, _)| kind(record) == Some(wanted_kind))
+        .map(|(_, numbers)| numbers)
 }
 
 /// Returns the sequence numbers that may have been evicted from records of this kind. Corruption affects every kind.
-fn forgotten(account: &NumberAccount, wanted: Kind) -> impl Iterator<Item = &EpochNumbers> {
-    let is_wanted = move |record: &str| matches!(Record::of(record), Record::Forgotten(of) if of.is_empty() || kind(of) == Some(wanted));
+fn forgotten(account: &NumberAccount, wanted_kind: Kind) -> impl Iterator<Item = &EpochNumbers> {
+    let is_wanted = move |record: &str| match Record::of(record) {
+        Record::Forgotten(original) => original.is_empty() || kind(original) == Some(wanted_kind),
+        _ => false,
+    };
     account.records.iter().filter(move |(record, _)| is_wanted(record)).map(|(_, numbers)| numbers)
 }
 
@@ -298,10 +372,12 @@ fn batches(count: u64) -> String {
 
 /// Formats counts as in `: 4,990 accepted, 10 UNEXPLAINED`, omitting empty sets.
 fn in_words(parts: &[(&NumberSet, &str)]) -> String {
-    let parts = parts.iter().filter(|(numbers, _)| !numbers.is_empty());
-    let parts: Vec<String> =
-        parts.map(|(numbers, what)| format!("{} {what}", grouped(numbers.count()))).collect();
-    if parts.is_empty() { String::new() } else { format!(": {}", parts.join(", ")) }
+    let counts: Vec<String> = parts
+        .iter()
+        .filter(|(numbers, _)| !numbers.is_empty())
+        .map(|(numbers, label)| format!("{} {label}", grouped(numbers.count())))
+        .collect();
+    if counts.is_empty() { String::new() } else { format!(": {}", counts.join(", ")) }
 }
 
 #[cfg(test)]

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use anyhow::{Result, anyhow};
+use anyhow::{Result, anyhow, bail};
 use bytes::Bytes;
 use forwarder::batch::BATCH_RAW_BYTES_MAX;
 use forwarder::stomp::{self, ConnectError, Connection, EndpointError, Incoming, StompSettings};
@@ -37,20 +37,23 @@ pub(super) struct Producer {
 }
 
 impl Producer {
-    /// Connects to the first endpoint of `upstream`. `limit` is the timeout for connecting and for each receipt.
+    /// Connects to the first endpoint of `upstream`. `timeout` is the timeout for connecting and for each receipt.
     pub(super) async fn connect(
         upstream: &StompUpstream,
         destination: &str,
-        limit: Duration,
+        timeout: Duration,
     ) -> Result<Self> {
         let settings =
-            StompSettings { connect_timeout: limit, handshake_timeout: limit, ..Default::default() };
-        let connected = stomp::connect(upstream, None, &settings).await;
+            StompSettings { connect_timeout: timeout, handshake_timeout: timeout, ..Default::default() };
+        let connection = stomp::connect(upstream, None, &settings)
+            .await
+            .map_err(|error| anyhow!("{error}{}", remedy(&error)))?;
+
         Ok(Self {
-            connection: connected.map_err(|error| anyhow!("{error}{}", remedy(&error)))?,
+            connection,
             to: upstream.endpoints[0].clone(),
             destination: destination.to_owned(),
-            limit,
+            limit: timeout,
             receipts_asked: 0,
             in_flight: BTreeMap::new(),
             waiting_since: Instant::now(),
@@ -67,10 +70,12 @@ impl Producer {
     /// Queues LF-terminated `lines`, split into SEND frames no larger than a batch.
     pub(super) fn send(&mut self, mut lines: &[u8]) {
         while !lines.is_empty() {
-            // A line is far shorter than a batch, so this part contains an LF.
-            let part = &lines[..lines.len().min(BATCH_RAW_BYTES_MAX)];
-            let (first, rest) = lines.split_at(memrchr(b'\n', part).map_or(lines.len(), |lf| lf + 1));
-            self.send_frame(first);
+            // A line is far shorter than a batch, so this chunk contains an LF.
+            let chunk = &lines[..lines.len().min(BATCH_RAW_BYTES_MAX)];
+            let frame_length = memrchr(b'\n', chunk).map_or(lines.len(), |lf| lf + 1);
+
+            let (frame_lines, rest) = lines.split_at(frame_length);
+            self.send_frame(frame_lines);
             lines = rest;
         }
     }
@@ -81,6 +86,7 @@ impl Producer {
             self.waiting_since = Instant::now();
         }
         self.in_flight.insert(self.receipts_asked, memchr_iter(b'\n', lines).count() as u64);
+
         let receipt = self.receipts_asked.to_string();
         let headers = [("receipt", receipt.as_str()), ("persistent", "true"), ("content-type", "text/plain")];
         // Consumers that write a body into Graphite's socket add the last LF themselves.
@@ -90,21 +96,25 @@ impl Producer {
 
     /// Waits for the next receipt. If none is outstanding, it only keeps the session alive. Cancel-safe.
     pub(super) async fn receipt(&mut self) -> Result<()> {
-        let Self { connection, to, limit, .. } = self;
-        let heard = if self.in_flight.is_empty() {
-            connection.next().await
+        let endpoint = &self.to;
+        let result = if self.in_flight.is_empty() {
+            self.connection.next().await
         } else {
-            let silent =
-                |_| anyhow!("no receipt from {to} within {}; its spool may be full", Rounded(*limit));
-            timeout_at(self.waiting_since + *limit, connection.next()).await.map_err(silent)?
+            let deadline = self.waiting_since + self.limit;
+            let Ok(result) = timeout_at(deadline, self.connection.next()).await else {
+                bail!("no receipt from {endpoint} within {}; its spool may be full", Rounded(self.limit));
+            };
+            result
         };
-        // Ignore receipts with an unknown ID.
-        if let Incoming::Receipt(receipt) = heard.map_err(|end| anyhow!("{to}: {end}"))?
-            && let Some(lines) = receipt.id.parse().ok().and_then(|id: u64| self.in_flight.remove(&id))
-        {
-            let refused = receipt.refused_lines.min(lines);
-            self.taken += lines - refused;
-            self.refused += refused;
+        let incoming = result.map_err(|error| anyhow!("{endpoint}: {error}"))?;
+
+        // Ignore other frames, and receipts with an unknown ID.
+        let Incoming::Receipt(receipt) = incoming else { return Ok(()) };
+        let Ok(id) = receipt.id.parse::<u64>() else { return Ok(()) };
+        if let Some(sent_lines) = self.in_flight.remove(&id) {
+            let rejected_lines = receipt.refused_lines.min(sent_lines);
+            self.taken += sent_lines - rejected_lines;
+            self.refused += rejected_lines;
             self.waiting_since = Instant::now();
         }
         Ok(())

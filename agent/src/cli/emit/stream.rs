@@ -19,6 +19,8 @@ const READ_BYTES: usize = 64 * 1024;
 const READS_WAITING: usize = 4;
 /// Maximum length of a rejected line quoted in an error.
 const QUOTED_BYTES_MAX: usize = 80;
+/// The name, the value and the timestamp.
+const FIELDS_WITH_TIMESTAMP: usize = 3;
 
 /// Counts of the lines read, accepted and rejected.
 #[derive(Debug, Default)]
@@ -40,29 +42,33 @@ pub(super) async fn stream(
     clock: &Clock,
     input: impl Read + Send + 'static,
 ) -> Result<LineCounts> {
-    let (reads, mut waiting) = mpsc::channel(READS_WAITING);
+    let (chunk_sender, mut chunks) = mpsc::channel(READS_WAITING);
     // Use a detached thread: a runtime may join its own threads at shutdown, and this one can block on input.
-    std::thread::spawn(move || read_all(input, &reads));
+    std::thread::spawn(move || read_all(input, &chunk_sender));
+
     let mut sender = LineSender { prefix, ..LineSender::default() };
-    let sent = sender.send_all(&mut waiting, &mut producer, clock).await;
+    let result = sender.send_all(&mut chunks, &mut producer, clock).await;
     let counts = LineCounts { taken: producer.taken, refused_there: producer.refused, ..sender.counts };
-    sent.map_err(|cause| anyhow!("{counts}: {cause}"))?;
+    result.map_err(|cause| anyhow!("{counts}: {cause}"))?;
+
     producer.leave().await;
     ensure!(counts.taken + counts.nan() >= counts.read, "{counts}");
     Ok(counts)
 }
 
-fn read_all(mut input: impl Read, reads: &mpsc::Sender<io::Result<Vec<u8>>>) {
+fn read_all(mut input: impl Read, chunks: &mpsc::Sender<io::Result<Vec<u8>>>) {
     let mut buffer = vec![0; READ_BYTES];
     loop {
-        let read = match input.read(&mut buffer) {
+        let chunk = match input.read(&mut buffer) {
             Ok(0) => return,
-            Ok(bytes) => Ok(buffer[..bytes].to_vec()),
+            Ok(length) => Ok(buffer[..length].to_vec()),
             Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
             Err(error) => Err(error),
         };
-        let end = read.is_err();
-        if reads.blocking_send(read).is_err() || end {
+
+        let is_error = chunk.is_err();
+        let is_closed = chunks.blocking_send(chunk).is_err();
+        if is_closed || is_error {
             return;
         }
     }
@@ -79,55 +85,74 @@ struct LineSender<'a> {
 }
 
 impl LineSender<'_> {
-    /// Sends the lines from `reads`. If the input fails, the lines before the error still get their receipts.
+    /// Sends the lines from `chunks`. If the input fails, the lines before the error still get their receipts.
     async fn send_all(
         &mut self,
-        reads: &mut mpsc::Receiver<io::Result<Vec<u8>>>,
+        chunks: &mut mpsc::Receiver<io::Result<Vec<u8>>>,
         producer: &mut Producer,
         clock: &Clock,
     ) -> Result<()> {
-        let end = loop {
+        let input_result = loop {
             tokio::select! {
-                read = reads.recv(), if producer.has_room() => match read {
-                    Some(Ok(bytes)) => self.send(Some(bytes), producer, clock),
+                chunk = chunks.recv(), if producer.has_room() => match chunk {
+                    Some(Ok(bytes)) => self.send_chunk(&bytes, producer, clock),
                     Some(Err(error)) => break Err(anyhow!("cannot read standard input: {error}")),
                     None => break Ok(()),
                 },
                 receipt = producer.receipt() => receipt?,
             }
         };
-        self.send(None, producer, clock);
+
+        self.send_last_line(producer, clock);
         producer.all_answered().await?;
-        end
+        input_result
     }
 
-    /// Sends the complete lines in `read`. `None` means that the input has ended.
-    fn send(&mut self, read: Option<Vec<u8>>, producer: &mut Producer, clock: &Clock) {
+    /// Sends the lines that `chunk` completes.
+    fn send_chunk(&mut self, chunk: &[u8], producer: &mut Producer, clock: &Clock) {
         let now_seconds = clock.now_seconds();
-        let mut checked = Checked::default();
-        match read {
-            Some(read) => {
-                let mut bytes = Vec::new();
-                self.unfinished.continue_in(&mut bytes);
-                bytes.extend_from_slice(&read);
-                self.unfinished.check(&bytes, now_seconds, &mut checked);
-                let mut whole_lines = bytes.rsplit(|byte| *byte == b'\n').skip(1).map(line::field_count);
-                self.has_timestamps =
-                    whole_lines.find(|fields| *fields > 0).map_or(self.has_timestamps, |it| it == 3);
-            }
-            // The last line needs no LF, but counts as truncated if it has no timestamp and the previous line had one.
-            None if self.has_timestamps => {
-                line::check_last(&self.unfinished.finish(), now_seconds, &mut checked)
-            }
-            None => line::check(&self.unfinished.finish(), now_seconds, &mut checked),
+        let mut bytes = Vec::new();
+        self.unfinished.continue_in(&mut bytes);
+        bytes.extend_from_slice(chunk);
+
+        let mut validated = Checked::default();
+        self.unfinished.check(&bytes, now_seconds, &mut validated);
+
+        // Find the last whole line that is not blank.
+        let whole_lines = bytes.rsplit(|byte| *byte == b'\n').skip(1);
+        if let Some(field_count) = whole_lines.map(line::field_count).find(|count| *count > 0) {
+            self.has_timestamps = field_count == FIELDS_WITH_TIMESTAMP;
         }
-        self.counts.read += checked.line_count();
-        self.counts.add_refused(&checked);
+
+        self.send_validated(validated, producer, now_seconds);
+    }
+
+    /// Sends the partial line that remains at the end of the input.
+    fn send_last_line(&mut self, producer: &mut Producer, clock: &Clock) {
+        let now_seconds = clock.now_seconds();
+        let last_line = self.unfinished.finish();
+
+        // The last line needs no LF, but counts as truncated if it has no timestamp and the previous line had one.
+        let mut validated = Checked::default();
+        if self.has_timestamps {
+            line::check_last(&last_line, now_seconds, &mut validated);
+        } else {
+            line::check(&last_line, now_seconds, &mut validated);
+        }
+
+        self.send_validated(validated, producer, now_seconds);
+    }
+
+    fn send_validated(&mut self, mut validated: Checked, producer: &mut Producer, now_seconds: i64) {
+        self.counts.read += validated.line_count();
+        self.counts.add_refused(&validated);
+
         if let Some(prefix) = self.prefix {
-            checked = prefixed(prefix, &checked.lines, now_seconds);
-            self.counts.add_refused(&checked);
+            validated = prefixed(prefix, &validated.lines, now_seconds);
+            self.counts.add_refused(&validated);
         }
-        producer.send(&checked.lines);
+
+        producer.send(&validated.lines);
     }
 }
 
@@ -139,9 +164,10 @@ fn prefixed(prefix: &str, lines: &[u8], now_seconds: i64) -> Checked {
         body.push(b'.');
         body.extend_from_slice(line);
     }
-    let mut checked = Checked::default();
-    line::check(&body, now_seconds, &mut checked);
-    checked
+
+    let mut validated = Checked::default();
+    line::check(&body, now_seconds, &mut validated);
+    validated
 }
 
 impl LineCounts {
@@ -150,13 +176,13 @@ impl LineCounts {
         self.refused[Reason::Nan as usize]
     }
 
-    fn add_refused(&mut self, checked: &Checked) {
-        for refused in &checked.refused {
-            self.refused[refused.reason as usize] += 1;
-            self.first_refused.get_or_insert_with(|| refused.clone());
+    fn add_refused(&mut self, validated: &Checked) {
+        for rejection in &validated.refused {
+            self.refused[rejection.reason as usize] += 1;
+            self.first_refused.get_or_insert_with(|| rejection.clone());
         }
-        for (count, more) in self.refused.iter_mut().zip(checked.refused_only_counted) {
-            *count += u64::from(more);
+        for (count, increment) in self.refused.iter_mut().zip(validated.refused_only_counted) {
+            *count += u64::from(increment);
         }
     }
 }
@@ -174,16 +200,25 @@ impl fmt::Display for LineCounts {
                 self.refused_there
             )?;
         }
+
         let Some(first) = &self.first_refused else {
             return Ok(());
         };
         write!(f, ", rejected {}", self.refused.iter().sum::<u64>() - self.nan())?;
-        let is_refused = |(reason, count): &(&Reason, u64)| *count > 0 && **reason != Reason::Nan;
-        let by_reason = Reason::ALL.iter().zip(self.refused).filter(is_refused);
-        for (place, (reason, count)) in by_reason.enumerate() {
-            write!(f, "{}{} {count}", if place == 0 { " (" } else { ", " }, reason.as_str())?;
+
+        let mut separator = " (";
+        for (reason, count) in Reason::ALL.iter().zip(self.refused) {
+            if count > 0 && *reason != Reason::Nan {
+                write!(f, "{separator}{} {count}", reason.as_str())?;
+                separator = ", ";
+            }
         }
-        write!(f, "), first \"{}\"", Visible(&first.line[..first.line.len().min(QUOTED_BYTES_MAX)]))?;
-        line::hint(first.reason.as_str(), &first.line).map_or(Ok(()), |hint| write!(f, ": {hint}"))
+
+        let excerpt = &first.line[..first.line.len().min(QUOTED_BYTES_MAX)];
+        write!(f, "), first \"{}\"", Visible(excerpt))?;
+        if let Some(hint) = line::hint(first.reason.as_str(), &first.line) {
+            write!(f, ": {hint}")?;
+        }
+        Ok(())
     }
 }

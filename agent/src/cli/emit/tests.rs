@@ -57,16 +57,17 @@ impl Peer {
         let (mut stream, _) = self.listener.accept().await.unwrap();
         // Closing the socket would discard receipts still delayed by Nagle's algorithm.
         stream.set_nodelay(true).unwrap();
+
         let mut sends = Vec::new();
         let mut buffer = Vec::new();
         while let Some(frame) = read_frame(&mut stream, &mut buffer).await {
-            let answer = match (frame.command.as_str(), self.script) {
+            let response = match (frame.command.as_str(), self.script) {
                 ("CONNECT", Script::Mute) => String::new(),
                 ("CONNECT", _) => "CONNECTED\nversion:1.2\n\n\0\n".to_owned(),
-                ("SEND", Script::Error(after)) if sends.len() == after => {
+                ("SEND", Script::Error(receipt_count)) if sends.len() == receipt_count => {
                     "ERROR\nmessage:no more\n\n\0\n".to_owned()
                 }
-                ("SEND", Script::HangUp(after)) if sends.len() == after => return sends,
+                ("SEND", Script::HangUp(receipt_count)) if sends.len() == receipt_count => return sends,
                 ("SEND", Script::Silence) => String::new(),
                 ("SEND", Script::Refuses) => format!(
                     "RECEIPT\nreceipt-id:{}\npacketboat-refused-lines:1\n\n\0\n",
@@ -74,11 +75,12 @@ impl Peer {
                 ),
                 _ => format!("RECEIPT\nreceipt-id:{}\n\n\0\n", frame.header("receipt")),
             };
+
             if frame.command == "SEND" {
                 sends.push(frame);
             }
             // A client that timed out does not read the response.
-            drop(stream.write_all(answer.as_bytes()).await);
+            drop(stream.write_all(response.as_bytes()).await);
         }
         sends
     }
@@ -92,8 +94,8 @@ impl Peer {
         let to = self.to();
         let args = args(&[words, &["--to", to.as_str()]].concat()).unwrap();
         let clock = Clock::manual(Arc::new(AtomicI64::new(1_700_000_000_500)));
-        let emitted = async { emit(&args, "web1.us.example.net", &clock, input).await };
-        tokio::join!(emitted, self.serve())
+
+        tokio::join!(emit(&args, "web1.us.example.net", &clock, input), self.serve())
     }
 }
 
@@ -128,8 +130,9 @@ async fn read_frame(stream: &mut TcpStream, buffer: &mut Vec<u8>) -> Option<Fram
 
 #[tokio::test]
 async fn a_metric_is_sent_under_the_host_name_with_a_receipt() {
-    let (told, sends) = Peer::new(Script::Receipts).await.run(&["load.1m", "0.25"], io::empty()).await;
-    assert_eq!(told.unwrap(), None, "a success prints nothing");
+    let (result, sends) = Peer::new(Script::Receipts).await.run(&["load.1m", "0.25"], io::empty()).await;
+
+    assert_eq!(result.unwrap(), None, "a success prints nothing");
     let [send] = &sends[..] else { panic!("{sends:?}") };
     assert_eq!(send.body, "web1_us_example_net.load.1m 0.25 1700000000");
     assert_eq!(send.header("destination"), "/queue/graphite");
@@ -143,12 +146,11 @@ async fn the_host_prefix_can_be_left_out_or_replaced() {
     let peer = Peer::new(Script::Receipts).await;
     let (_, sends) = peer.run(&["--no-host", "load;dc=us", "-1.5e-3"], io::empty()).await;
     assert_eq!(sends[0].body, "load;dc=us -1.5e-3 1700000000");
+
     let (_, sends) =
         peer.run(&["--prefix", "dc1.web", "load", "-.5", "--destination", "/queue/x"], io::empty()).await;
-    assert_eq!(
-        (sends[0].body.as_str(), sends[0].header("destination")),
-        ("dc1.web.load -.5 1700000000", "/queue/x")
-    );
+    assert_eq!(sends[0].body, "dc1.web.load -.5 1700000000");
+    assert_eq!(sends[0].header("destination"), "/queue/x");
 }
 
 #[tokio::test]
@@ -157,18 +159,21 @@ async fn invalid_metrics_are_not_sent() {
         let args = args(words).unwrap();
         emit(&args, "h", &Clock::system(), io::empty()).await.unwrap_err()
     };
+
     for value in ["abc", "nan", "1_000", "", "1 2", "1\n2", "0x1f"] {
         assert_eq!(
             run_offline(&["a", value]).await.to_string(),
             format!("the value `{value}` is not a decimal number")
         );
     }
+
     for name in ["", "a b", "a\nb", "a\u{7f}", "x".repeat(5000).as_str()] {
         for words in [&[name, "1"][..], &["--no-host", name, "1"]] {
             let error = run_offline(words).await;
             assert!(matches!(error, EmitError::Name(_)), "{name:?}: {error}");
         }
     }
+
     assert!(matches!(run_offline(&["a"]).await, EmitError::Usage(_)));
     assert!(matches!(run_offline(&["-", "1"]).await, EmitError::Usage(_)));
 }
@@ -177,6 +182,7 @@ async fn invalid_metrics_are_not_sent() {
 async fn a_refused_connection_is_an_error_that_names_the_remedy() {
     let port = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap().port();
     let args = args(&["a", "1", "--to", &format!("127.0.0.1:{port}")]).unwrap();
+
     let error = emit(&args, "h", &Clock::system(), io::empty()).await.unwrap_err().to_string();
     assert!(error.contains(&format!("127.0.0.1:{port}")) && error.contains("--to HOST:PORT"), "{error}");
 }
@@ -184,29 +190,30 @@ async fn a_refused_connection_is_an_error_that_names_the_remedy() {
 #[tokio::test]
 async fn emit_fails_without_a_receipt_in_time() {
     for script in [Script::Silence, Script::Mute] {
-        let (told, _) = Peer::new(script).await.run(&["a", "1", "--timeout", "100ms"], io::empty()).await;
-        let error = told.unwrap_err().to_string();
+        let (result, _) = Peer::new(script).await.run(&["a", "1", "--timeout", "100ms"], io::empty()).await;
+        let error = result.unwrap_err().to_string();
         assert!(error.contains("within 100ms") && !error.contains('\n'), "{error}");
     }
 }
 
 #[tokio::test]
 async fn the_text_of_an_error_frame_is_shown() {
-    let (told, _) = Peer::new(Script::Error(0)).await.run(&["a", "1"], io::empty()).await;
-    let error = told.unwrap_err().to_string();
+    let (result, _) = Peer::new(Script::Error(0)).await.run(&["a", "1"], io::empty()).await;
+    let error = result.unwrap_err().to_string();
     assert!(error.contains("the upstream reported: no more"), "{error}");
 }
 
 #[tokio::test]
 async fn lines_of_standard_input_are_sent_as_they_are() {
     let input = "a 1 1700000001\r\n\nb\t2\nlast.without.lf 3 1700000000";
-    let (told, sends) = Peer::new(Script::Receipts).await.run(&["-"], Cursor::new(input)).await;
-    assert_eq!(told.unwrap().as_deref(), Some("accepted 3 of 3"));
+    let (result, sends) = Peer::new(Script::Receipts).await.run(&["-"], Cursor::new(input)).await;
+    assert_eq!(result.unwrap().as_deref(), Some("accepted 3 of 3"));
     let bodies: Vec<&str> = sends.iter().map(|send| send.body.as_str()).collect();
     assert_eq!(bodies, ["a 1 1700000001\nb 2 1700000000", "last.without.lf 3 1700000000"]);
-    let (told, sends) =
+
+    let (result, sends) =
         Peer::new(Script::Receipts).await.run(&["-", "--prefix", "p"], Cursor::new(input)).await;
-    assert_eq!(told.unwrap().as_deref(), Some("accepted 3 of 3"));
+    assert_eq!(result.unwrap().as_deref(), Some("accepted 3 of 3"));
     assert_eq!(sends[0].body, "p.a 1 1700000001\np.b 2 1700000000");
 }
 
@@ -214,8 +221,9 @@ async fn lines_of_standard_input_are_sent_as_they_are() {
 #[tokio::test]
 async fn an_unfinished_last_line_is_rejected() {
     let input = "a 1 1700000001\nrequests 123";
-    let (told, sends) = Peer::new(Script::Receipts).await.run(&["-"], Cursor::new(input)).await;
-    let error = told.unwrap_err().to_string();
+    let (result, sends) = Peer::new(Script::Receipts).await.run(&["-"], Cursor::new(input)).await;
+
+    let error = result.unwrap_err().to_string();
     assert!(error.contains("unfinished"), "{error}");
     assert_eq!(sends.iter().map(|send| send.body.as_str()).collect::<Vec<_>>(), ["a 1 1700000001"]);
 }
@@ -223,35 +231,39 @@ async fn an_unfinished_last_line_is_rejected() {
 #[tokio::test]
 async fn a_last_line_like_the_others_needs_no_line_end() {
     for input in ["a 1\nb 2", "a 1 1700000000\nb 2 1700000000"] {
-        let (told, _) = Peer::new(Script::Receipts).await.run(&["-"], Cursor::new(input)).await;
-        assert_eq!(told.unwrap().as_deref(), Some("accepted 2 of 2"));
+        let (result, _) = Peer::new(Script::Receipts).await.run(&["-"], Cursor::new(input)).await;
+        assert_eq!(result.unwrap().as_deref(), Some("accepted 2 of 2"));
     }
 }
 
 #[tokio::test]
 async fn rejected_lines_are_counted_and_the_others_are_sent() {
     let input = "a 1 1700000001\nb x 1\nc\nd nan 1700000001\ne 5 1700000005\n";
-    let (told, sends) = Peer::new(Script::Receipts).await.run(&["-"], Cursor::new(input)).await;
-    let error = told.unwrap_err();
+    let (result, sends) = Peer::new(Script::Receipts).await.run(&["-"], Cursor::new(input)).await;
+    let error = result.unwrap_err();
     assert_eq!(
         error.to_string(),
         "accepted 2 of 5, skipped 1 nan, rejected 2 (fields 1, value 1), first \"b x 1\""
     );
     assert_eq!(sends[0].body, "a 1 1700000001\ne 5 1700000005");
-    let (told, _) = Peer::new(Script::Receipts).await.run(&["-"], Cursor::new("a nan\nb 1\n")).await;
-    assert_eq!(told.unwrap().as_deref(), Some("accepted 1 of 2, skipped 1 nan"));
-    let (told, sends) = Peer::new(Script::Receipts).await.run(&["-"], io::empty()).await;
-    assert_eq!((told.unwrap().as_deref(), sends.len()), (Some("accepted 0 of 0"), 0));
+
+    let (result, _) = Peer::new(Script::Receipts).await.run(&["-"], Cursor::new("a nan\nb 1\n")).await;
+    assert_eq!(result.unwrap().as_deref(), Some("accepted 1 of 2, skipped 1 nan"));
+
+    let (result, sends) = Peer::new(Script::Receipts).await.run(&["-"], io::empty()).await;
+    assert_eq!(result.unwrap().as_deref(), Some("accepted 0 of 0"));
+    assert_eq!(sends.len(), 0);
 }
 
 #[tokio::test]
 async fn lines_that_the_agent_rejects_are_reported() {
-    let (told, _) = Peer::new(Script::Refuses).await.run(&["a", "1"], io::empty()).await;
-    let error = told.unwrap_err().to_string();
+    let (result, _) = Peer::new(Script::Refuses).await.run(&["a", "1"], io::empty()).await;
+    let error = result.unwrap_err().to_string();
     assert!(error.contains("rejected the metric; run `packetboat spool dead-letters`"), "{error}");
+
     let input = Cursor::new("a 1 1700000001\nb 1 1700000001\nc\n");
-    let (told, _) = Peer::new(Script::Refuses).await.run(&["-"], input).await;
-    let error = told.unwrap_err().to_string();
+    let (result, _) = Peer::new(Script::Refuses).await.run(&["-"], input).await;
+    let error = result.unwrap_err().to_string();
     let expected = "accepted 1 of 3, 1 rejected by the agent (see `packetboat spool dead-letters` on its host), rejected 1 ";
     assert!(error.starts_with(expected), "{error}");
 }
@@ -260,8 +272,9 @@ async fn lines_that_the_agent_rejects_are_reported() {
 async fn a_long_stream_is_sent_in_batches_whose_receipts_are_pipelined() {
     let lines: String =
         (0..200_000).map(|line| format!("some.metric.name{line} {line} 1700000000\n")).collect();
-    let (told, sends) = Peer::new(Script::Receipts).await.run(&["-"], Cursor::new(lines.clone())).await;
-    assert_eq!(told.unwrap().as_deref(), Some("accepted 200000 of 200000"));
+    let (result, sends) = Peer::new(Script::Receipts).await.run(&["-"], Cursor::new(lines.clone())).await;
+
+    assert_eq!(result.unwrap().as_deref(), Some("accepted 200000 of 200000"));
     assert!(sends.iter().all(|send| send.body.len() <= 64 * 1024));
     assert!(sends.len() < 300, "{} SENDs", sends.len());
     let sent: String = sends.iter().map(|send| send.body.clone() + "\n").collect();
@@ -272,14 +285,15 @@ async fn a_long_stream_is_sent_in_batches_whose_receipts_are_pipelined() {
 async fn a_lost_session_reports_how_many_lines_were_accepted() {
     let lines: String = (0..50_000).map(|line| format!("m{line} 1 1700000000\n")).collect();
     for script in [Script::Error(2), Script::HangUp(2)] {
-        let (told, sends) = Peer::new(script).await.run(&["-"], Cursor::new(lines.clone())).await;
-        let receipted: usize = sends[..2].iter().map(|send| send.body.lines().count()).sum();
-        let error = told.unwrap_err().to_string();
-        assert!(error.starts_with(&format!("accepted {receipted} of ")), "{error}");
+        let (result, sends) = Peer::new(script).await.run(&["-"], Cursor::new(lines.clone())).await;
+        let acknowledged_lines: usize = sends[..2].iter().map(|send| send.body.lines().count()).sum();
+        let error = result.unwrap_err().to_string();
+        assert!(error.starts_with(&format!("accepted {acknowledged_lines} of ")), "{error}");
     }
-    let (told, _) =
+
+    let (result, _) =
         Peer::new(Script::Silence).await.run(&["-", "--timeout", "100ms"], Cursor::new(lines)).await;
-    let error = told.unwrap_err().to_string();
+    let error = result.unwrap_err().to_string();
     assert!(error.starts_with("accepted 0 of ") && error.contains("no receipt"), "{error}");
 }
 
@@ -295,9 +309,10 @@ async fn a_read_error_is_reported_after_the_lines_before_it_are_accepted() {
             Ok(15)
         }
     }
-    let (told, sends) = Peer::new(Script::Receipts).await.run(&["-"], FailingInput(false)).await;
+
+    let (result, sends) = Peer::new(Script::Receipts).await.run(&["-"], FailingInput(false)).await;
     assert_eq!(
-        told.unwrap_err().to_string(),
+        result.unwrap_err().to_string(),
         "accepted 1 of 1: cannot read standard input: the disk is gone"
     );
     assert_eq!(sends[0].body, "a 1 1700000001");
@@ -309,6 +324,7 @@ fn the_target_may_be_a_name_or_an_address_with_or_without_a_port() {
         let args = args(&[&["a", "1"], options].concat()).unwrap();
         assert_eq!(args.endpoint().to_string(), expected, "{options:?}");
     };
+
     check(&[], "127.0.0.1:61613");
     check(&["--tls"], "127.0.0.1:61614");
     check(&["--to", "mq1.example.net:7"], "mq1.example.net:7");
@@ -316,8 +332,9 @@ fn the_target_may_be_a_name_or_an_address_with_or_without_a_port() {
     check(&["--to", "mq1", "--ca", "/ca"], "mq1:61614");
     check(&["--to", "[::1]:5", "--tls"], "[::1]:5");
     check(&["--to", "[::1]"], "[::1]:61613");
-    for bad in ["", ":1", "a:", "a:0", "a:b", "a:65536", "::1", "[::1", "[::1]5", "[]:1", "[::1]:"] {
-        assert!(address(bad).is_err(), "{bad:?}");
+
+    for invalid in ["", ":1", "a:", "a:0", "a:b", "a:65536", "::1", "[::1", "[::1]5", "[]:1", "[::1]:"] {
+        assert!(address(invalid).is_err(), "{invalid:?}");
     }
 }
 
@@ -332,11 +349,8 @@ fn options_may_appear_anywhere() {
     ] {
         let args = args(words).unwrap();
         let value = if args.name == "-" { None } else { Some("-1") };
-        assert_eq!(
-            (args.value.as_deref(), args.endpoint().to_string().as_str()),
-            (value, "h:1"),
-            "{words:?}"
-        );
+        assert_eq!(args.value.as_deref(), value, "{words:?}");
+        assert_eq!(args.endpoint().to_string(), "h:1", "{words:?}");
     }
 }
 

@@ -89,6 +89,7 @@ impl MoveArguments {
         let outcome = format!("to be moved to link {}", self.to);
         let action = ChangeAction::MoveTo(self.to.clone());
         let change = Change { selection, action, is_dry_run: self.dry_run };
+
         run(&self.spool, &change, &outcome)?;
         Ok(ensure_none_evicted(&self.spool.dir, Some(&self.from))?)
     }
@@ -102,31 +103,24 @@ impl RetryArguments {
             run(&self.spool, &change, "to be queued again")?;
             return Ok(ensure_none_evicted(&self.spool.dir, self.link.as_deref())?);
         }
+
         let selection = Selection { link: self.link.clone(), set_aside: true, ..Selection::default() };
-        run(
-            &self.spool,
-            &Change { selection, action: ChangeAction::Retry, is_dry_run: self.dry_run },
-            "to be retried",
-        )
+        let change = Change { selection, action: ChangeAction::Retry, is_dry_run: self.dry_run };
+        run(&self.spool, &change, "to be retried")
     }
 }
 
 impl DiscardArguments {
     pub(super) fn run(&self) -> Result<(), Failure> {
-        let accepted_before = self.older_than.map(|age| Clock::system().now() - age);
-        let (waiting, link) = (self.waiting, self.link.clone());
         let selection = Selection {
-            link,
-            waiting,
-            unacknowledged: waiting,
-            set_aside: !waiting,
-            accepted_before_ms: accepted_before,
+            link: self.link.clone(),
+            waiting: self.waiting,
+            unacknowledged: self.waiting,
+            set_aside: !self.waiting,
+            accepted_before_ms: self.older_than.map(|age| Clock::system().now() - age),
         };
-        run(
-            &self.spool,
-            &Change { selection, action: ChangeAction::Discard, is_dry_run: self.dry_run },
-            "to be discarded",
-        )
+        let change = Change { selection, action: ChangeAction::Discard, is_dry_run: self.dry_run };
+        run(&self.spool, &change, "to be discarded")
     }
 }
 
@@ -158,18 +152,19 @@ pub(super) fn downgrade(dir: &Path) -> Result<()> {
 
     let config = Inspection::open(dir)?.config()?;
     let now = Clock::system().now();
-    let requeued = Spool::open(config, now)?.downgrade(now)?;
+    let requeued_lines = Spool::open(config, now)?.downgrade(now)?;
     writeln!(
         io::stdout(),
         "the spool has format 4, and {} unacknowledged metrics are queued again; install the older release before you \
          start the node",
-        grouped(requeued)
+        grouped(requeued_lines)
     )?;
     Ok(())
 }
 
 fn run(spool: &SpoolArguments, change: &Change, outcome: &str) -> Result<(), Failure> {
-    if !change_any(spool, change, outcome)? {
+    let has_matches = change_any(spool, change, outcome)?;
+    if !has_matches {
         writeln!(io::stdout(), "there is nothing to change")?;
     }
     Ok(())
@@ -177,42 +172,49 @@ fn run(spool: &SpoolArguments, change: &Change, outcome: &str) -> Result<(), Fai
 
 /// Prints which batches `change` affects, then runs it unless this is a dry run. Returns false if it affects none.
 pub(super) fn change_any(spool: &SpoolArguments, change: &Change, outcome: &str) -> Result<bool> {
-    let planned = ask(&spool.dir, &Change { is_dry_run: true, ..change.clone() })?;
+    let plan = ask(&spool.dir, &Change { is_dry_run: true, ..change.clone() })?;
     let mut out = io::stdout().lock();
-    if planned.is_empty() {
+    if plan.is_empty() {
         return Ok(false);
     }
-    for touched in &planned {
-        writeln!(out, "{} {outcome}", describe(touched))?;
+
+    for affected in &plan {
+        writeln!(out, "{} {outcome}", describe(affected))?;
     }
     out.flush()?;
-    if !change.is_dry_run {
-        let lines = finish(&spool.dir, change, &mut out)?;
-        let announced: u64 = planned.iter().map(|touched| touched.lines).sum();
-        // The other changes select from a backlog, which may drain in the meantime.
-        if matches!(change.action, ChangeAction::Replay { .. }) && lines < announced {
-            bail!(
-                "only {} of {} metrics were replayed. The rest were corrupt, expired, or evicted to free space for \
-                 new metrics; check `packetboat outages`, the link's `hold` and the spool's `max_size`",
-                grouped(lines),
-                grouped(announced)
-            );
-        }
-        writeln!(out, "done: {} metrics", grouped(lines))?;
+    if change.is_dry_run {
+        return Ok(true);
     }
+
+    let lines = finish(&spool.dir, change, &mut out)?;
+    let planned_lines: u64 = plan.iter().map(|affected| affected.lines).sum();
+    // The other changes select from a backlog, which may drain in the meantime.
+    if matches!(change.action, ChangeAction::Replay { .. }) && lines < planned_lines {
+        bail!(
+            "only {} of {} metrics were replayed. The rest were corrupt, expired, or evicted to free space for \
+             new metrics; check `packetboat outages`, the link's `hold` and the spool's `max_size`",
+            grouped(lines),
+            grouped(planned_lines)
+        );
+    }
+
+    writeln!(out, "done: {} metrics", grouped(lines))?;
     Ok(true)
 }
 
 /// Repeats `change` until it is complete. Returns the number of lines affected.
 fn finish(dir: &Path, change: &Change, out: &mut impl Write) -> Result<u64> {
-    let (mut lines, mut has_waited) = (0, false);
+    let mut lines = 0;
+    let mut has_waited = false;
     loop {
-        let done = ask(dir, change)?;
-        lines += done.iter().map(|touched| touched.lines).sum::<u64>();
-        if !done.iter().any(|touched| touched.is_unfinished) {
+        let links = ask(dir, change)?;
+        lines += links.iter().map(|link| link.lines).sum::<u64>();
+        if !links.iter().any(|link| link.is_unfinished) {
             return Ok(lines);
         }
-        if !std::mem::replace(&mut has_waited, true) {
+
+        if !has_waited {
+            has_waited = true;
             writeln!(
                 out,
                 "the spool or link is low on space; the rest will move as the shards drain. Press Ctrl-C to leave it in place"
@@ -222,16 +224,17 @@ fn finish(dir: &Path, change: &Change, out: &mut impl Write) -> Result<u64> {
     }
 }
 
-fn describe(touched: &Touched) -> String {
-    let Touched { link, batches, lines, accepted_first_ms, accepted_last_ms, .. } = touched;
+fn describe(affected: &Touched) -> String {
+    let Touched { link, batches, lines, accepted_first_ms, accepted_last_ms, .. } = affected;
     let accepted = range(*accepted_first_ms, *accepted_last_ms, "");
-    let (lines, batches) = (grouped(*lines), grouped(*batches));
+    let lines = grouped(*lines);
+    let batches = grouped(*batches);
     format!("{lines} metrics in {batches} batches of link {link}, accepted {accepted} UTC,")
 }
 
 pub(super) fn ask(dir: &Path, change: &Change) -> Result<Vec<Touched>> {
     match ask_agent(dir, &Request::Change(change.clone()))? {
-        Some(touched) => Ok(touched),
+        Some(affected) => Ok(affected),
         None => change_stopped(dir, change.clone()),
     }
 }
@@ -242,9 +245,9 @@ pub(in crate::cli) fn ask_agent<T: DeserializeOwned>(dir: &Path, request: &Reque
 }
 
 /// Converts the result of a control request to the agent of `dir`, adding a readable message on failure.
-pub(in crate::cli) fn answer_of<T>(dir: &Path, asked: control::Asked<T>) -> Result<Option<T>> {
-    match asked {
-        Ok(answer) => answer.transpose().map_err(anyhow::Error::msg),
+pub(in crate::cli) fn answer_of<T>(dir: &Path, result: control::Asked<T>) -> Result<Option<T>> {
+    match result {
+        Ok(response) => response.transpose().map_err(anyhow::Error::msg),
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
             bail!(
                 "permission denied: only root and the agent's user can access the agent for {}",
@@ -277,6 +280,7 @@ fn change_stopped(dir: &Path, change: Change) -> Result<Vec<Touched>> {
         // Open read-only, because opening the spool as its owner would migrate the schema.
         return Ok(Inspection::open(dir)?.dry_run(change)?);
     }
+
     let config = Inspection::open(dir)?.config()?;
     let clock = Clock::system();
     let spool = match Spool::open(config, clock.now()) {
@@ -286,14 +290,15 @@ fn change_stopped(dir: &Path, change: Change) -> Result<Vec<Touched>> {
                 dir.display()
             )
         }
-        opened => opened?,
+        result => result?,
     };
+
     let (spool, worker) = SpoolHandle::new(spool, Arc::new(Metrics::new()?), clock.clone());
-    let ended = worker.spawn()?;
+    let worker_exit = worker.spawn()?;
     Builder::new_current_thread().enable_all().build()?.block_on(async {
-        let changed = spool.change(change, clock.now()).await;
+        let result = spool.change(change, clock.now()).await;
         drop(spool);
-        ended.await??;
-        Ok(changed?)
+        worker_exit.await??;
+        Ok(result?)
     })
 }

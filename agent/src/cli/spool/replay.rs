@@ -45,7 +45,7 @@ impl ReplayArguments {
         let Period { first: from, last: to } = self.range.checked(now)?;
         warn_if_old(from, now, self.dry_run)?;
 
-        let replay = |only_once, is_dry_run| Change {
+        let replay_change = |only_once, is_dry_run| Change {
             selection: Selection { link: self.link.clone(), ..Selection::default() },
             action: ChangeAction::Replay {
                 confirmed_ms: from..=to,
@@ -55,19 +55,31 @@ impl ReplayArguments {
             },
             is_dry_run,
         };
-        let lines = |only_once| -> Result<u64> {
-            Ok(ask(&self.spool.dir, &replay(only_once, true))?.iter().map(|touched| touched.lines).sum())
-        };
         let horizons = Inspection::open(&self.spool.dir)?.replay_horizons()?;
-        let left_out = if self.again { 0 } else { lines(false)?.saturating_sub(lines(true)?) };
-        let is_sent = change_any(&self.spool, &replay(!self.again, self.dry_run), "to be replayed")?;
-        if left_out > 0 {
-            let why = "they were already replayed; use --again to include them";
-            writeln!(io::stdout(), "skipped {} metrics because {why}", grouped(left_out))?;
-        } else if !is_sent {
+
+        let mut skipped_lines = 0;
+        if !self.again {
+            let all_lines = self.count_lines(&replay_change(false, true))?;
+            let unreplayed_lines = self.count_lines(&replay_change(true, true))?;
+            skipped_lines = all_lines.saturating_sub(unreplayed_lines);
+        }
+
+        let has_matches =
+            change_any(&self.spool, &replay_change(!self.again, self.dry_run), "to be replayed")?;
+        if skipped_lines > 0 {
+            let reason = "they were already replayed; use --again to include them";
+            writeln!(io::stdout(), "skipped {} metrics because {reason}", grouped(skipped_lines))?;
+        } else if !has_matches {
             self.explain_nothing()?;
         }
+
         Ok(self.ensure_covered(horizons, from)?)
+    }
+
+    /// Returns the number of lines that `dry_run` selects.
+    fn count_lines(&self, dry_run: &Change) -> Result<u64> {
+        let links = ask(&self.spool.dir, dry_run)?;
+        Ok(links.iter().map(|link| link.lines).sum())
     }
 
     /// Fails if a link had already deleted deliveries from after `--from`.
@@ -98,13 +110,14 @@ impl ReplayArguments {
     fn explain_nothing(&self) -> Result<()> {
         let spool = Inspection::open(&self.spool.dir)?;
         let is_selected = |name: &str| self.link.as_ref().is_none_or(|link| link == name);
-        let mut held = spool.held()?;
-        held.retain(|held| is_selected(&held.link));
-        if held.is_empty() {
-            let link = self
-                .link
-                .as_ref()
-                .map_or("the links do not".to_owned(), |link| format!("link {link} does not"));
+        let mut held_ranges = spool.held()?;
+        held_ranges.retain(|held| is_selected(&held.link));
+
+        if held_ranges.is_empty() {
+            let link = match &self.link {
+                Some(link) => format!("link {link} does not"),
+                None => "the links do not".to_owned(),
+            };
             let links = spool.links()?.into_iter().filter(|link| is_selected(&link.name));
             match links.map(|link| link.backlog.lines.unsigned_abs()).sum() {
                 0 => bail!("{link} hold confirmed metrics: {TURN_ON}"),
@@ -115,14 +128,13 @@ impl ReplayArguments {
                 ),
             }
         }
-        let held = held.iter().map(|held| {
+
+        let mut descriptions = Vec::new();
+        for held in &held_ranges {
+            let period = range(held.confirmed.first, held.confirmed.last, "");
             let remedy = if held.is_declared { "" } else { REMOVED };
-            format!(
-                "link {} holds metrics confirmed {} UTC{remedy}",
-                held.link,
-                range(held.confirmed.first, held.confirmed.last, "")
-            )
-        });
-        bail!("nothing to replay in that time range; {}", held.collect::<Vec<_>>().join(", "));
+            descriptions.push(format!("link {} holds metrics confirmed {period} UTC{remedy}", held.link));
+        }
+        bail!("nothing to replay in that time range; {}", descriptions.join(", "));
     }
 }

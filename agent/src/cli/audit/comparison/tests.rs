@@ -16,16 +16,18 @@ agents:
 /// The sequence numbers of one epoch, which is named after its origin.
 fn numbers(epoch: &str, seqs: impl IntoIterator<Item = u64>) -> (String, Vec<Chunks>) {
     let mut chunks = Chunks::empty(1);
-    seqs.into_iter().for_each(|seq| assert!(chunks.insert(seq)));
+    for seq in seqs {
+        assert!(chunks.insert(seq));
+    }
     (epoch.to_owned(), vec![chunks])
 }
 
 fn account<const N: usize>(
-    kept: (String, Vec<Chunks>),
+    in_spool: (String, Vec<Chunks>),
     records: [(&str, (String, Vec<Chunks>)); N],
 ) -> NumberAccount {
     let records = records.map(|(record, numbers)| (record.to_owned(), [numbers].into()));
-    NumberAccount { kept: [kept].into(), records: records.into(), ..NumberAccount::default() }
+    NumberAccount { kept: [in_spool].into(), records: records.into(), ..NumberAccount::default() }
 }
 
 /// `us` has sent batches 1 to 9 to `eu`, which is forwarding them.
@@ -50,13 +52,15 @@ fn healthy() -> Accounts {
 fn found(accounts: &Accounts) -> String {
     let mesh = Topology::parse(MESH).unwrap();
     let findings = Comparison::new(&mesh, accounts, accounts).findings();
-    let line = |finding: &Finding| {
-        let to = finding.to.iter().map(|to| format!(" -> {to}")).collect::<String>();
+
+    let mut report = String::new();
+    for finding in findings {
+        let to = finding.to.map(|to| format!(" -> {to}")).unwrap_or_default();
         let numbers: String =
             finding.unexplained.epochs().map(|(epoch, ranges)| format!(" [{epoch} {ranges}]")).collect();
-        format!("{}{to}: {}{numbers}\n", finding.agent, finding.summary)
-    };
-    findings.iter().map(line).collect()
+        report += &format!("{}{to}: {}{numbers}\n", finding.agent, finding.summary);
+    }
+    report
 }
 
 #[test]
@@ -78,6 +82,7 @@ fn a_consumer_cannot_prove_what_it_accepted_before_it_had_a_ring() {
     let us = account(numbers("us", []), [("confirmed by c", numbers("us", 1..=9))]);
     let consumer = account(numbers("us", []), [("us", numbers("us", [5, 6, 8, 9]))]);
     let accounts = [("us".to_owned(), us), ("c".to_owned(), consumer)].into();
+
     let findings = Comparison::new(&Topology::parse(mesh).unwrap(), &accounts, &accounts).findings();
     assert_eq!(findings[1].summary, "9 batches confirmed: 4 accepted, 4 no longer provable, 1 UNEXPLAINED");
 }
@@ -86,19 +91,20 @@ fn a_consumer_cannot_prove_what_it_accepted_before_it_had_a_ring() {
 fn the_consumers_of_a_broker_prove_delivery_together() {
     let mesh = "mesh: m\nbrokers: { mq: { urls: [stomp://mq] } }\nagents: { us: { forward: { to: mq } } }
 consumers: { c: { host: c, from: mq, graphite: [g] }, d: { host: d, from: mq, graphite: [g] } }";
-    let summary = |written: &[(&str, &[u64])]| {
+    let summary = |consumers: &[(&str, &[u64])]| {
         let us = account(numbers("us", []), [("confirmed by mq", numbers("us", 1..=5))]);
         let consumer = |&(name, seqs): &(&str, &[u64])| {
             (name.to_owned(), account(numbers("us", []), [("us", numbers("us", seqs.iter().copied()))]))
         };
-        let accounts = written.iter().map(consumer).chain([("us".to_owned(), us)]).collect();
+        let accounts = consumers.iter().map(consumer).chain([("us".to_owned(), us)]).collect();
         Comparison::new(&Topology::parse(mesh).unwrap(), &accounts, &accounts).findings().remove(1).summary
     };
+
     assert_eq!(summary(&[("c", &[1, 3, 5]), ("d", &[2, 3, 4])]), "5 batches confirmed: 5 accepted");
-    let waiting = "5 batches confirmed: 3 accepted, 2 not consumed (queued or lost at the broker)";
-    assert_eq!(summary(&[("c", &[1, 3, 5]), ("d", &[])]), waiting);
-    let alone = "5 batches confirmed: 3 accepted, 2 not provable, because a node cannot be reached";
-    assert_eq!(summary(&[("c", &[1, 3, 5])]), alone);
+    let not_consumed = "5 batches confirmed: 3 accepted, 2 not consumed (queued or lost at the broker)";
+    assert_eq!(summary(&[("c", &[1, 3, 5]), ("d", &[])]), not_consumed);
+    let unreachable = "5 batches confirmed: 3 accepted, 2 not provable, because a node cannot be reached";
+    assert_eq!(summary(&[("c", &[1, 3, 5])]), unreachable);
     assert!(summary(&[]).ends_with("because consumer `c` reports no sequence numbers"));
 }
 
@@ -106,10 +112,11 @@ consumers: { c: { host: c, from: mq, graphite: [g] }, d: { host: d, from: mq, gr
 fn a_batch_that_is_gone_from_a_spool_is_named() {
     let mut accounts = healthy();
     accounts.get_mut("us").unwrap().kept = [numbers("us", [10, 12])].into();
-    let found = found(&accounts);
+
+    let report = found(&accounts);
     assert!(
-        found.starts_with("us: 12 batches accepted: 9 forwarded, 2 in its spool, 1 UNEXPLAINED [us 11]\n"),
-        "{found}"
+        report.starts_with("us: 12 batches accepted: 9 forwarded, 2 in its spool, 1 UNEXPLAINED [us 11]\n"),
+        "{report}"
     );
 }
 
@@ -117,8 +124,9 @@ fn a_batch_that_is_gone_from_a_spool_is_named() {
 fn a_receiver_without_its_spool_has_accepted_nothing() {
     let mut accounts = healthy();
     accounts.insert("eu".to_owned(), NumberAccount::default());
-    let found = found(&accounts);
-    assert!(found.contains("us -> eu: 9 batches confirmed: 9 UNEXPLAINED [us 1-9]\n"), "{found}");
+
+    let report = found(&accounts);
+    assert!(report.contains("us -> eu: 9 batches confirmed: 9 UNEXPLAINED [us 1-9]\n"), "{report}");
 }
 
 #[test]
@@ -128,9 +136,10 @@ fn forgotten_numbers_are_not_unexplained() {
     eu.insert("us".to_owned(), [numbers("us", 5..=10)].into());
     eu.insert("forgotten from us".to_owned(), [numbers("us", 1..=3)].into());
     eu.insert("forgotten from confirmed by hub".to_owned(), [numbers("us", 4..=4)].into());
-    let found = found(&accounts);
+
+    let report = found(&accounts);
     let expected = "us -> eu: 9 batches confirmed: 5 accepted, 3 no longer provable, 1 UNEXPLAINED [us 4]\n";
-    assert!(found.contains(expected), "{found}");
+    assert!(report.contains(expected), "{report}");
 }
 
 #[test]
@@ -146,21 +155,23 @@ fn only_an_epoch_from_before_the_forgotten_time_is_too_old() {
             forgotten_ms: [(origin.to_owned(), Wall(50))].into(),
             ..NumberAccount::default()
         };
-        eu.epochs.extend(is_known.then(|| ("us".to_owned(), EpochTimes::default())));
+        if is_known {
+            eu.epochs.insert("us".to_owned(), EpochTimes::default());
+        }
         accounts.insert("eu".to_owned(), eu);
-        let found = found(&accounts);
+
+        let report = found(&accounts);
         assert_ne!(
-            found.contains("9 older than the receiver's records"),
-            found.contains("9 UNEXPLAINED"),
-            "{found}"
+            report.contains("9 older than the receiver's records"),
+            report.contains("9 UNEXPLAINED"),
+            "{report}"
         );
-        !found.contains("UNEXPLAINED")
+        !report.contains("UNEXPLAINED")
     };
-    assert!(
-        is_too_old(Some(Wall(50)), "us", false)
-            && is_too_old(Some(Wall(50)), "", false)
-            && is_too_old(None, "us", false)
-    );
+
+    assert!(is_too_old(Some(Wall(50)), "us", false));
+    assert!(is_too_old(Some(Wall(50)), "", false));
+    assert!(is_too_old(None, "us", false));
     assert!(!is_too_old(Some(Wall(51)), "us", false), "the next hop was restored from an older copy");
     assert!(!is_too_old(Some(Wall(50)), "other", false));
     assert!(!is_too_old(Some(Wall(50)), "us", true), "the next hop knew the epoch before it forgot any");
@@ -170,17 +181,19 @@ fn only_an_epoch_from_before_the_forgotten_time_is_too_old() {
 fn peers_report_on_an_unreachable_agent() {
     let mut accounts = healthy();
     accounts.remove("eu");
-    let found = found(&accounts);
+
+    let report = found(&accounts);
     let expected =
         "us -> eu: 9 batches confirmed: 8 accepted, 1 not provable, because a node cannot be reached\n";
-    assert!(found.contains(expected), "{found}");
+    assert!(report.contains(expected), "{report}");
 
     let mut accounts = healthy();
     accounts.remove("us");
     accounts.get_mut("eu").unwrap().records.insert("us".to_owned(), [numbers("us", [1, 2, 4])].into());
-    let found = self::found(&accounts);
+
+    let report = found(&accounts);
     let expected = "us -> eu: `us` cannot be reached: 3 accepted, 1 missing (may still be queued)\n";
-    assert!(found.starts_with(expected), "{found}");
+    assert!(report.starts_with(expected), "{report}");
 }
 
 #[test]
@@ -189,20 +202,23 @@ fn merged_batches_are_not_reported_as_forwarded() {
     let us = accounts.get_mut("us").unwrap();
     us.kept = [numbers("us", [12])].into();
     us.records.insert(Record::Renumbered.to_string(), [numbers("us", 10..=11)].into());
-    let found = found(&accounts);
+
+    let report = found(&accounts);
     let expected = "us: 12 batches accepted: 9 forwarded, 2 merged into other batches, 1 in its spool\n";
-    assert!(found.starts_with(expected), "{found}");
+    assert!(report.starts_with(expected), "{report}");
 }
 
 #[test]
 fn while_a_corrupt_spool_is_salvaged_its_batches_are_not_provable() {
     let mut accounts = healthy();
     let us = accounts.get_mut("us").unwrap();
-    (us.is_salvaging, us.kept) = (true, EpochNumbers::new());
-    let found = found(&accounts);
+    us.is_salvaging = true;
+    us.kept = EpochNumbers::new();
+
+    let report = found(&accounts);
     let expected =
         "us: 12 batches accepted: 9 forwarded, 3 not provable until its corrupt spool is salvaged\n";
-    assert!(found.starts_with(expected), "{found}");
+    assert!(report.starts_with(expected), "{report}");
 }
 
 #[test]
@@ -219,10 +235,12 @@ agents:
   b: { host: b, open: true, listen: { stomp: 0.0.0.0:1 }, collect: a }
   c: { host: c, open: true, listen: { stomp: 0.0.0.0:1 }, collect: { from: a, queue: /queue/b } }
 consumers: { d: { from: a, graphite: [g] } }";
-    let (mesh, none) = (Topology::parse(text).unwrap(), Accounts::new());
+    let mesh = Topology::parse(text).unwrap();
+    let no_records = Accounts::new();
+
     for agent in &mesh.agents {
         let backlogs = Backlogs::of(&mesh.view(&agent.name), agent).all.into_iter();
         let expected: BTreeSet<_> = backlogs.map(|backlog| backlog.link.leads_to).collect();
-        assert_eq!(Comparison::new(&mesh, &none, &none).next_hops(agent), expected);
+        assert_eq!(Comparison::new(&mesh, &no_records, &no_records).next_hops(agent), expected);
     }
 }

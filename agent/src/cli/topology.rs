@@ -65,8 +65,10 @@ impl TopologyFile {
 
     /// Fails unless `mesh` has an agent or a consumer of that name.
     fn require_node(&self, mesh: &Mesh, name: &str) -> Result<(), Failure> {
-        let found = mesh.consumer(name).map(drop).or_else(|_| mesh.agent(name).map(drop));
-        found.map_err(|missing| Failure::wrong_node(self.path(), &missing))
+        if mesh.consumer(name).is_err() {
+            mesh.agent(name).map_err(|error| Failure::wrong_node(self.path(), &error))?;
+        }
+        Ok(())
     }
 }
 
@@ -90,18 +92,30 @@ pub(super) fn run(command: &TopologyCommand) -> Result<(), Failure> {
 fn check(CheckArguments { topology, node }: &CheckArguments) -> Result<(), Failure> {
     let file = topology.path();
     let mesh = load(file)?;
-    node.iter().try_for_each(|name| topology.require_node(&mesh, name))?;
-    let (brokers, agents, consumers) = (mesh.brokers.len(), mesh.agents.len(), mesh.consumers.len());
+    if let Some(name) = node {
+        topology.require_node(&mesh, name)?;
+    }
+
+    let brokers = mesh.brokers.len();
+    let agents = mesh.agents.len();
+    let consumers = mesh.consumers.len();
     writeln!(
         io::stdout(),
         "{}: mesh {} is valid: {brokers} brokers, {agents} agents, {consumers} consumers",
         file.display(),
         mesh.name
     )?;
+
     for (kind, remarks) in [("warning", mesh.warnings()), ("hint", mesh.hints())] {
         for remark in remarks {
             writeln!(io::stdout(), "{}: {kind}: {remark}", file.display())?;
         }
     }
-    mesh.nodes().find(|it| Some(it.name) == node.as_deref()).map_or(Ok(()), |node| host::check(&mesh, node))
+
+    if let Some(name) = node
+        && let Some(local_node) = mesh.nodes().find(|candidate| candidate.name == name)
+    {
+        host::check(&mesh, local_node)?;
+    }
+    Ok(())
 }

@@ -40,48 +40,63 @@ pub(in crate::cli) struct ConvertArguments {
 
 pub(super) fn run(arguments: &ConvertArguments) -> Result<()> {
     let ConvertArguments { file, agent, mesh, output, force, verify, against } = arguments;
-    let output = Some(output).filter(|file| *file != Path::new("-")).map(path::absolute).transpose()?;
+    let output = if output == Path::new("-") { None } else { Some(path::absolute(output)?) };
+
     let choices = Choices { mesh, agent, spool_dir: &init::spool_dir(output.as_deref(), agent) };
-    let converted = convert(file, &ThisHost, choices).map_err(Error::msg)?;
-    converted.notes.iter().try_for_each(|note| writeln!(io::stderr(), "{note}"))?;
-    let relay = converted.relay;
-    let text = converted.text.as_deref().with_context(|| {
+    let conversion = convert(file, &ThisHost, choices).map_err(Error::msg)?;
+    for note in &conversion.notes {
+        writeln!(io::stderr(), "{note}")?;
+    }
+
+    let relay = conversion.relay;
+    let text = conversion.text.as_deref().with_context(|| {
         format!("nothing was written because none of the {relay} routes could be translated")
     })?;
     if let Some(output) = output {
-        let old = init::replaceable(&output, *force, None::<&mut init::Questions<io::Empty, io::Sink>>)?;
-        init::save(&output, text, old.as_deref())?;
+        let old_contents =
+            init::replaceable(&output, *force, None::<&mut init::Questions<io::Empty, io::Sink>>)?;
+        init::save(&output, text, old_contents.as_deref())?;
     } else if verify.is_none() {
         io::stdout().write_all(text.as_bytes())?;
     }
+
     match (verify, against) {
-        (Some(names), Some(edited)) => return compare(&converted, &Topology::load(edited)?, names),
-        (Some(names), None) => compare(&converted, &Topology::parse(text)?, names)?,
+        (Some(names_file), Some(edited_file)) => {
+            return compare(&conversion, &Topology::load(edited_file)?, names_file);
+        }
+        (Some(names_file), None) => compare(&conversion, &Topology::parse(text)?, names_file)?,
         (None, _) => {}
     }
-    let missing = converted.notes.iter().filter(|note| note.is_missing).count();
+
+    let untranslated_count = conversion.notes.iter().filter(|note| note.is_missing).count();
     ensure!(
-        missing == 0,
-        "the topology is valid but differs from the {relay} configuration; fix the items marked `not translated` ({missing})"
+        untranslated_count == 0,
+        "the topology is valid but differs from the {relay} configuration; fix the items marked `not translated` ({untranslated_count})"
     );
     Ok(())
 }
 
-fn compare(converted: &Converted, mesh: &Mesh, names: &Path) -> Result<()> {
+fn compare(conversion: &Converted, mesh: &Mesh, names_file: &Path) -> Result<()> {
     let mut bytes = Vec::new();
-    let read = match names == Path::new("-") {
-        true => io::stdin().read_to_end(&mut bytes),
-        false => File::open(names).and_then(|mut file| file.read_to_end(&mut bytes)),
+    let result = if names_file == Path::new("-") {
+        io::stdin().read_to_end(&mut bytes)
+    } else {
+        File::open(names_file).and_then(|mut file| file.read_to_end(&mut bytes))
     };
-    read.with_context(|| format!("cannot read {}", names.display()))?;
-    let verified = converted.verify(mesh, &String::from_utf8_lossy(&bytes)).map_err(Error::msg)?;
-    verified
-        .differences
-        .iter()
-        .chain(&verified.summary)
-        .try_for_each(|line| writeln!(io::stdout(), "{line}"))?;
-    verified.notes.iter().try_for_each(|line| writeln!(io::stderr(), "{line}"))?;
-    verified.failure.map_or(Ok(()), |why| Err(Error::msg(why)))
+    result.with_context(|| format!("cannot read {}", names_file.display()))?;
+
+    let report = conversion.verify(mesh, &String::from_utf8_lossy(&bytes)).map_err(Error::msg)?;
+    for line in report.differences.iter().chain(&report.summary) {
+        writeln!(io::stdout(), "{line}")?;
+    }
+    for note in &report.notes {
+        writeln!(io::stderr(), "{note}")?;
+    }
+
+    match report.failure {
+        Some(message) => Err(Error::msg(message)),
+        None => Ok(()),
+    }
 }
 
 struct ThisHost;
@@ -98,13 +113,14 @@ impl Host for ThisHost {
     }
 
     fn list(&self, folder: &Path) -> Vec<String> {
-        let entries = fs::read_dir(Path::new(".").join(folder)).into_iter().flatten().flatten();
-        entries.map(|entry| entry.file_name().to_string_lossy().into_owned()).collect()
+        let Ok(entries) = fs::read_dir(Path::new(".").join(folder)) else { return Vec::new() };
+        entries.flatten().map(|entry| entry.file_name().to_string_lossy().into_owned()).collect()
     }
 
     fn addresses(&self, name: &str) -> Vec<IpAddr> {
-        let mut found = Vec::from_iter((name, 0).to_socket_addrs().into_iter().flatten().map(|it| it.ip()));
-        found.dedup();
-        found
+        let Ok(addresses) = (name, 0).to_socket_addrs() else { return Vec::new() };
+        let mut ips: Vec<_> = addresses.map(|address| address.ip()).collect();
+        ips.dedup();
+        ips
     }
 }

@@ -10,31 +10,34 @@ const MODE: u32 = 0o644;
 
 /// Replaces the contents of `file` with `text`. Preserves the owner and mode of an existing file, and follows symlinks.
 pub(super) fn replace(file: &Path, text: &str) -> io::Result<()> {
-    let old = fs::metadata(file).ok();
-    if old.as_ref().is_some_and(|old| !old.is_file()) {
+    let old_metadata = fs::metadata(file).ok();
+    if old_metadata.as_ref().is_some_and(|metadata| !metadata.is_file()) {
         return Err(io::Error::other("it is not a regular file"));
     }
+
     let file = fs::canonicalize(file).unwrap_or_else(|_| file.to_owned());
     // The temporary name must not match globs such as `*.json`.
-    let draft = file.with_file_name(format!(".packetboat-{}.tmp", std::process::id()));
-    let opened = File::create_new(&draft)?;
-    let written = fill(opened, text, old.as_ref()).and_then(|()| fs::rename(&draft, &file));
-    if written.is_err() {
+    let temp_path = file.with_file_name(format!(".packetboat-{}.tmp", std::process::id()));
+    let temp_file = File::create_new(&temp_path)?;
+
+    let result = fill(temp_file, text, old_metadata.as_ref()).and_then(|()| fs::rename(&temp_path, &file));
+    if result.is_err() {
         // The first error is the one to report.
-        drop(fs::remove_file(&draft));
+        drop(fs::remove_file(&temp_path));
     }
-    written
+    result
 }
 
-fn fill(mut draft: File, text: &str, old: Option<&Metadata>) -> io::Result<()> {
-    if let Some(old) = old {
+fn fill(mut temp_file: File, text: &str, old_metadata: Option<&Metadata>) -> io::Result<()> {
+    if let Some(metadata) = old_metadata {
         // Only root can change the owner. Other users can preserve the group if they belong to it.
-        drop(
-            fchown(&draft, Some(old.uid()), Some(old.gid()))
-                .or_else(|_| fchown(&draft, None, Some(old.gid()))),
-        );
+        let result = fchown(&temp_file, Some(metadata.uid()), Some(metadata.gid()));
+        if result.is_err() {
+            drop(fchown(&temp_file, None, Some(metadata.gid())));
+        }
     }
-    draft.set_permissions(fs::Permissions::from_mode(old.map_or(MODE, Metadata::mode)))?;
-    draft.write_all(text.as_bytes())?;
-    spool::fsync(&draft)
+
+    temp_file.set_permissions(fs::Permissions::from_mode(old_metadata.map_or(MODE, Metadata::mode)))?;
+    temp_file.write_all(text.as_bytes())?;
+    spool::fsync(&temp_file)
 }

@@ -31,14 +31,16 @@ enum Format {
 
 pub(super) fn run(arguments: &FlowsArguments) -> Result<(), Failure> {
     let mesh = load(arguments.topology.path())?;
-    let (flows, mut out) = (mesh.flows(), io::BufWriter::new(io::stdout().lock()));
+    let flows = mesh.flows();
+
+    let mut out = io::BufWriter::new(io::stdout().lock());
     match arguments.format {
         Format::Table => table(&mut out, &flows)?,
         Format::Csv => csv(&mut out, &flows)?,
         Format::Nftables => {
-            let mut known = HashMap::new();
+            let mut dns_cache = HashMap::new();
             nftables(&mut out, &mesh.name, &flows, |host| {
-                known.entry(host.to_owned()).or_insert_with(|| addresses(host)).clone()
+                dns_cache.entry(host.to_owned()).or_insert_with(|| addresses(host)).clone()
             })?;
         }
     }
@@ -52,20 +54,20 @@ fn parties(flow: &Flow<'_>) -> String {
 }
 
 fn table(out: &mut impl Write, flows: &[Flow<'_>]) -> io::Result<()> {
-    let row = |flow: &Flow<'_>| {
+    let mut rows = vec![["FROM", "TO", "PORT", "FOR"].map(str::to_owned)];
+    for flow in flows {
         let from = flow.from_host.or(flow.from).unwrap_or("clients").to_owned();
         let to = flow.to_host.as_deref().unwrap_or(flow.to).to_owned();
-        [
-            from,
-            to,
-            format!("{}/{}", flow.port, flow.protocol),
-            format!("{} ({})", parties(flow), flow.purpose),
-        ]
-    };
-    let head = ["FROM", "TO", "PORT", "FOR"].map(str::to_owned);
-    let rows: Vec<_> = std::iter::once(head).chain(flows.iter().map(row)).collect();
-    let [from_width, to_width, port_width, _] =
-        std::array::from_fn(|column| rows.iter().map(|row| row[column].len()).max().unwrap_or(0));
+        let port = format!("{}/{}", flow.port, flow.protocol);
+        let purpose = format!("{} ({})", parties(flow), flow.purpose);
+        rows.push([from, to, port, purpose]);
+    }
+
+    let column_width = |column: usize| rows.iter().map(|row| row[column].len()).max().unwrap_or(0);
+    let from_width = column_width(0);
+    let to_width = column_width(1);
+    let port_width = column_width(2);
+
     for [from, to, port, purpose] in rows {
         writeln!(out, "{from:from_width$}  {to:to_width$}  {port:port_width$}  {purpose}")?;
     }
@@ -76,9 +78,10 @@ fn table(out: &mut impl Write, flows: &[Flow<'_>]) -> io::Result<()> {
 fn csv(out: &mut impl Write, flows: &[Flow<'_>]) -> io::Result<()> {
     writeln!(out, "from,from_host,to,to_host,port,protocol,purpose")?;
     for flow in flows {
-        let (from, to) = (flow.from.unwrap_or("clients"), flow.to);
-        let (from_host, to_host) =
-            (flow.from_host.unwrap_or_default(), flow.to_host.as_deref().unwrap_or_default());
+        let from = flow.from.unwrap_or("clients");
+        let from_host = flow.from_host.unwrap_or_default();
+        let to = flow.to;
+        let to_host = flow.to_host.as_deref().unwrap_or_default();
         let purpose = flow.purpose.replace(", ", " + ");
         writeln!(out, "{from},{from_host},{to},{to_host},{},{},{purpose}", flow.port, flow.protocol)?;
     }
@@ -91,7 +94,7 @@ fn nftables(
     out: &mut impl Write,
     mesh: &str,
     flows: &[Flow<'_>],
-    mut addresses: impl FnMut(&str) -> Vec<IpAddr>,
+    mut resolve: impl FnMut(&str) -> Vec<IpAddr>,
 ) -> io::Result<()> {
     writeln!(
         out,
@@ -106,13 +109,15 @@ flush chain inet filter packetboat
 table inet filter {{
 \tchain packetboat {{"
     )?;
+
     for flow in flows {
-        let (from, to) = (flow.from_host.map(&mut addresses), flow.to_host.as_deref().map(&mut addresses));
-        let rules = rules(flow, from.as_deref(), to.as_deref().unwrap_or_default());
-        for rule in rules {
+        let from = flow.from_host.map(&mut resolve);
+        let to = flow.to_host.as_deref().map(&mut resolve).unwrap_or_default();
+        for rule in rules(flow, from.as_deref(), &to) {
             writeln!(out, "\t\t{rule}")?;
         }
     }
+
     writeln!(out, "\t}}\n}}")
 }
 
@@ -120,26 +125,26 @@ table inet filter {{
 fn rules(flow: &Flow<'_>, from: Option<&[IpAddr]>, to: &[IpAddr]) -> Vec<String> {
     let mut comment = parties(flow);
     comment.truncate(COMMENT_BYTES_MAX);
-    let end = format!("{} dport {} accept comment \"{comment}\"", flow.protocol, flow.port);
-    let set = |all: &[IpAddr], is_v4: bool| {
-        let those: Vec<_> = all.iter().filter(|ip| ip.is_ipv4() == is_v4).map(IpAddr::to_string).collect();
-        match &*those {
-            [] => None,
-            [only] => Some(only.clone()),
-            several => Some(format!("{{ {} }}", several.join(", "))),
+    let suffix = format!("{} dport {} accept comment \"{comment}\"", flow.protocol, flow.port);
+
+    let mut rules = Vec::new();
+    for (family, is_ipv4) in [("ip", true), ("ip6", false)] {
+        let Some(destinations) = format_address_set(to, is_ipv4) else { continue };
+        let Some(from) = from else {
+            rules.push(format!("# {family} saddr ADD_THE_SOURCE {family} daddr {destinations} {suffix}"));
+            continue;
+        };
+        if let Some(sources) = format_address_set(from, is_ipv4) {
+            rules.push(format!("{family} saddr {sources} {family} daddr {destinations} {suffix}"));
         }
-    };
-    let rule = |(is_v4, family): (bool, &str)| {
-        let to = set(to, is_v4)?;
-        Some(match from {
-            None => format!("# {family} saddr ADD_THE_SOURCE {family} daddr {to} {end}"),
-            Some(from) => format!("{family} saddr {} {family} daddr {to} {end}", set(from, is_v4)?),
-        })
-    };
-    let rules: Vec<_> = [(true, "ip"), (false, "ip6")].into_iter().filter_map(rule).collect();
+    }
+
     if rules.is_empty() {
-        let hosts =
-            [flow.from_host, flow.to_host.as_deref()].into_iter().flatten().collect::<Vec<_>>().join(" or ");
+        let hosts = match (flow.from_host, flow.to_host.as_deref()) {
+            (Some(from_host), Some(to_host)) => format!("{from_host} or {to_host}"),
+            (Some(host), None) | (None, Some(host)) => host.to_owned(),
+            (None, None) => String::new(),
+        };
         return vec![format!(
             "# no rule for {comment}, port {}/{}: no known address for {hosts}",
             flow.port, flow.protocol
@@ -148,16 +153,27 @@ fn rules(flow: &Flow<'_>, from: Option<&[IpAddr]>, to: &[IpAddr]) -> Vec<String>
     rules
 }
 
+/// Formats the addresses of one IP version in nftables syntax. Returns `None` if there are none.
+fn format_address_set(addresses: &[IpAddr], is_ipv4: bool) -> Option<String> {
+    let elements: Vec<_> =
+        addresses.iter().filter(|ip| ip.is_ipv4() == is_ipv4).map(IpAddr::to_string).collect();
+    match elements.as_slice() {
+        [] => None,
+        [address] => Some(address.clone()),
+        _ => Some(format!("{{ {} }}", elements.join(", "))),
+    }
+}
+
 /// Resolves a host name, returning an empty list on failure. Skips loopback addresses, because Debian maps the local
 /// host name to one.
 fn addresses(host: &str) -> Vec<IpAddr> {
-    let found =
-        (host, 0).to_socket_addrs().map(|found| found.map(|address| address.ip()).collect::<Vec<_>>());
-    let mut found = found.unwrap_or_default();
-    found.retain(|ip| !ip.is_loopback());
-    found.sort_unstable();
-    found.dedup();
-    found
+    let Ok(addresses) = (host, 0).to_socket_addrs() else { return Vec::new() };
+
+    let mut ips: Vec<_> = addresses.map(|address| address.ip()).collect();
+    ips.retain(|ip| !ip.is_loopback());
+    ips.sort_unstable();
+    ips.dedup();
+    ips
 }
 
 #[cfg(test)]
@@ -183,10 +199,12 @@ agents:
             };
             addresses.iter().map(|address| address.parse().unwrap()).collect()
         };
-        let mut written = Vec::new();
-        nftables(&mut written, "m", &mesh.flows(), addresses).unwrap();
-        let written = String::from_utf8(written).unwrap();
-        let rules: Vec<_> = written.lines().filter_map(|line| line.strip_prefix("\t\t")).collect();
+
+        let mut output = Vec::new();
+        nftables(&mut output, "m", &mesh.flows(), addresses).unwrap();
+        let output = String::from_utf8(output).unwrap();
+
+        let rules: Vec<_> = output.lines().filter_map(|line| line.strip_prefix("\t\t")).collect();
         let expected = [
             "ip saddr 10.0.0.1 ip daddr { 10.0.0.3, 10.0.0.4 } tcp dport 61613 accept comment \"us -> mq\"",
             "ip6 saddr 2001:db8::1 ip6 daddr 2001:db8::3 tcp dport 61613 accept comment \"us -> mq\"",

@@ -6,7 +6,7 @@ use std::fs;
 use std::future::ready;
 use std::io::{self, Write};
 use std::net::{SocketAddr, TcpListener, UdpSocket};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use ::topology::flows::{Dial, Server};
@@ -27,9 +27,9 @@ use spool::disk_free_bytes;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
-use crate::cli::Failure;
 use crate::cli::one_line::OneLine;
 use crate::cli::reach::block_on;
+use crate::cli::{Failure, STATE_ROOT_DIR};
 use crate::clients::bind;
 use crate::delivery::acks::Direction;
 use crate::delivery::acks::reply::{self, Reply};
@@ -40,8 +40,6 @@ use crate::links::consume::DEAD_LETTERS_BYTES_MAX;
 use crate::node::admin::covers;
 use crate::users::check_hash_file;
 
-/// systemd creates the state directories under this path.
-const STATE: &str = "/var/lib/packetboat";
 /// systemd creates this runtime directory.
 const RUNTIME: &str = "/run/packetboat";
 /// Maximum number of concurrent checks. Each uses a file descriptor, and an agent may poll thousands of targets.
@@ -51,36 +49,45 @@ const REPLY_RECEIPT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The Graphite protocol does not identify the server implementation.
 const GRAPHITE_REMARK: &str = "; durability depends on the receiver and its settings, see \
      \"Graphite acknowledgements\" in /usr/share/doc/packetboat/docs/databases.md";
+/// The columns of `/proc/net/tcp`.
+const LOCAL_ADDRESS_COLUMN: usize = 1;
+const INODE_COLUMN: usize = 9;
+const MIB: u64 = 1 << 20;
 
 /// Runs the checks and prints the results. Failures come last, where they are most visible.
 pub(super) fn check(mesh: &Mesh, node: Node<'_>) -> Result<(), Failure> {
-    let turns = Semaphore::new(AT_ONCE);
-    let checks = checks(node).into_iter().chain(reply_queues(mesh, node)).map(
-        async |Check { kind, subject, found }| {
-            let _turn = turns.acquire().await;
-            (kind, subject, found.await)
-        },
-    );
-    let mut checks = block_on(join_all(checks))?;
-    checks.sort_by_key(|(.., found)| found.is_err());
+    let mut all_checks = checks(node);
+    all_checks.extend(reply_queues(mesh, node));
+
+    let semaphore = Semaphore::new(AT_ONCE);
+    let tasks = all_checks.into_iter().map(async |Check { kind, subject, found: result }| {
+        let _permit = semaphore.acquire().await;
+        (kind, subject, result.await)
+    });
+    let mut results = block_on(join_all(tasks))?;
+    results.sort_by_key(|(.., result)| result.is_err());
+
     let mut out = io::stdout().lock();
-    for (kind, subject, found) in &checks {
-        let (verdict, text) = match found {
+    for (kind, subject, result) in &results {
+        let (label, text) = match result {
             Ok(text) => ("ok", OneLine(text).to_string()),
             Err(error) => ("FAULT", OneLine(format_args!("{error:#}")).to_string()),
         };
-        writeln!(out, "{verdict:5}  {kind:11}  {}: {text}", OneLine(subject))?;
+        writeln!(out, "{label:5}  {kind:11}  {}: {text}", OneLine(subject))?;
     }
+
     if geteuid().is_root() {
         writeln!(
             out,
             "running as root, which can read every file; use sudo -u packetboat to check the node's permissions"
         )?;
     }
-    match checks.iter().filter(|(.., found)| found.is_err()).count() {
-        0 => Ok(()),
-        faults => Err(anyhow!("{faults} of {} checks failed", checks.len()).into()),
+
+    let failures = results.iter().filter(|(.., result)| result.is_err()).count();
+    if failures > 0 {
+        return Err(anyhow!("{failures} of {} checks failed", results.len()).into());
     }
+    Ok(())
 }
 
 /// One check.
@@ -97,9 +104,9 @@ impl<'m> Check<'m> {
     fn new(
         kind: &'static str,
         subject: impl ToString,
-        found: impl Future<Output = Result<String>> + 'm,
+        result: impl Future<Output = Result<String>> + 'm,
     ) -> Self {
-        Self { kind, subject: subject.to_string(), found: Box::pin(found) }
+        Self { kind, subject: subject.to_string(), found: Box::pin(result) }
     }
 }
 
@@ -108,27 +115,30 @@ fn checks(node: Node<'_>) -> Vec<Check<'_>> {
     let (dir, max_size_bytes, users) = match node.entry {
         Entry::Agent(agent) => (agent.spool.dir.clone(), agent.spool.max_size_bytes, &*agent.users),
         Entry::Consumer(_) => {
-            let dir = std::env::var_os("STATE_DIRECTORY")
-                .map_or_else(|| Path::new(STATE).join(node.name), Into::into);
+            let dir = match std::env::var_os("STATE_DIRECTORY") {
+                Some(dir) => PathBuf::from(dir),
+                None => Path::new(STATE_ROOT_DIR).join(node.name),
+            };
             (dir, Some(DEAD_LETTERS_BYTES_MAX), &[][..])
         }
     };
+
     // The PID of the node's current or most recent process.
-    let process = fs::read_to_string(dir.join("spool.lock")).unwrap_or_default().trim().to_owned();
+    let pid = fs::read_to_string(dir.join("spool.lock")).unwrap_or_default().trim().to_owned();
     let mut checks = vec![Check::new("spool", dir.display(), ready(spool(&dir, max_size_bytes)))];
+
     for &(key, address) in &node.listen.ports {
-        checks.push(Check::new(
-            "listener",
-            format!("{key} {address}"),
-            ready(listen(address, node.listen.has_udp(key), &process)),
-        ));
+        let result = listen(address, node.listen.has_udp(key), &pid);
+        checks.push(Check::new("listener", format!("{key} {address}"), ready(result)));
     }
     if let Some(path) = &node.listen.unix {
-        checks.push(Check::new("listener", format!("unix {}", path.display()), listen_unix(path, process)));
+        checks.push(Check::new("listener", format!("unix {}", path.display()), listen_unix(path, pid)));
     }
+
     if let Some(tls) = node.tls {
         checks.push(Check::new("certificate", tls.identity.cert.display(), certificate(tls)));
     }
+
     for user in users {
         let Some(PasscodeHash::File(path)) = &user.passcode else { continue };
         checks.push(Check::new("user", path.display(), async move {
@@ -136,46 +146,55 @@ fn checks(node: Node<'_>) -> Vec<Check<'_>> {
             Ok(format!("contains the passcode hash for `{}`", user.login))
         }));
     }
+
     for Dial { server, purpose, .. } in node.dials() {
-        let way = server.proxy().map(|proxy| format!(" through {proxy}")).unwrap_or_default();
+        let via_proxy = server.proxy().map(|proxy| format!(" through {proxy}")).unwrap_or_default();
         for endpoint in server.endpoints() {
-            let found = upstream(server, endpoint.clone(), node.name);
-            checks.push(Check::new("upstream", format!("{endpoint}{way} ({purpose})"), found));
+            let result = upstream(server, endpoint.clone(), node.name);
+            checks.push(Check::new("upstream", format!("{endpoint}{via_proxy} ({purpose})"), result));
         }
     }
     checks
 }
 
 /// Returns a check for each reply queue that `node` uses for end-to-end acknowledgements.
-fn reply_queues<'m>(mesh: &Mesh, node: Node<'m>) -> impl Iterator<Item = Check<'m>> + use<'m> {
-    let (view, mut queues) = (mesh.view(node.name), BTreeMap::new());
+fn reply_queues<'m>(mesh: &Mesh, node: Node<'m>) -> Vec<Check<'m>> {
+    let view = mesh.view(node.name);
     let (links, sources) = match node.entry {
         Entry::Agent(agent) => {
-            (&*agent.forward, agent.collect.iter().map(|it| (&it.from, &it.upstream)).collect())
+            let sources = agent.collect.iter().map(|source| (&source.from, &source.upstream)).collect();
+            (&*agent.forward, sources)
         }
         Entry::Consumer(consumer) => (&[][..], vec![(&consumer.from, &consumer.broker)]),
     };
-    for link in
-        links.iter().filter(|link| view.acknowledged.keys().any(|backlog| covers(&link.name, backlog)))
-    {
-        if let Upstream::Stomp(upstream) = &link.upstream {
-            queues
-                .entry((link.to.concat(), reply_queue(&mesh.name, node.name), Direction::Receive))
-                .or_insert(upstream);
+
+    // The node receives acknowledgements on its own reply queue.
+    let mut queues = BTreeMap::new();
+    for link in links {
+        let is_acknowledged = view.acknowledged.keys().any(|backlog| covers(&link.name, backlog));
+        if is_acknowledged && let Upstream::Stomp(upstream) = &link.upstream {
+            let queue = reply_queue(&mesh.name, node.name);
+            queues.entry((link.to.concat(), queue, Direction::Receive)).or_insert(upstream);
         }
     }
+
+    // It sends acknowledgements to the reply queue of each sender.
     for (broker, upstream) in sources {
-        for feed in view.feeds.iter().filter(|it| it.is_acknowledged && it.broker.as_ref() == Some(broker)) {
-            queues.insert((broker.clone(), reply_queue(&mesh.name, &feed.sender), Direction::Send), upstream);
+        for feed in &view.feeds {
+            if feed.is_acknowledged && feed.broker.as_ref() == Some(broker) {
+                let queue = reply_queue(&mesh.name, &feed.sender);
+                queues.insert((broker.clone(), queue, Direction::Send), upstream);
+            }
         }
     }
-    queues.into_iter().map(move |((broker, queue, direction), upstream)| {
-        Check::new(
-            "reply queue",
-            format!("{queue} on {broker}"),
-            use_reply_queue(upstream, queue, direction, node.name),
-        )
-    })
+
+    let mut checks = Vec::new();
+    for ((broker, queue, direction), upstream) in queues {
+        let subject = format!("{queue} on {broker}");
+        let result = use_reply_queue(upstream, queue, direction, node.name);
+        checks.push(Check::new("reply queue", subject, result));
+    }
+    checks
 }
 
 /// Subscribes to a reply queue without consuming from it, or sends it an empty reply.
@@ -190,6 +209,7 @@ async fn use_reply_queue(
         Direction::Receive => reply::subscribe(&mut connection, &queue, &upstream.send_headers),
         Direction::Send => Reply::default().send(&mut connection, &queue, true, Clock::system().now()),
     }
+
     let is_rabbitmq = connection.connected().is_rabbitmq();
     match timeout(REPLY_RECEIPT_TIMEOUT, connection.next()).await {
         Ok(Err(StompEnd::Error(error))) => bail!("{error}. {}", reply::remedy(&error)),
@@ -201,68 +221,82 @@ async fn use_reply_queue(
         }
         Err(_) => bail!(StompEnd::Silent(REPLY_RECEIPT_TIMEOUT)),
     };
+
     connection.close(CONNECT_TIMEOUT).await.ok();
     Ok(format!("this node can {} acknowledgements", <&str>::from(direction)))
 }
 
 /// Checks that the spool directory is writable and that the disk has enough space for the spool size limit.
 fn spool(dir: &Path, max_size_bytes: Option<u64>) -> Result<String> {
-    let existing = dir.ancestors().find(|above| above.exists()).unwrap_or(Path::new("/"));
+    let existing_dir = dir.ancestors().find(|ancestor| ancestor.exists()).unwrap_or(Path::new("/"));
     ensure!(
-        existing.is_dir(),
+        existing_dir.is_dir(),
         "{} is not a directory; move it or choose another `spool.dir`",
-        existing.display()
+        existing_dir.display()
     );
+
     // systemd creates this directory when it starts the unit.
-    let is_made = existing != dir && dir.starts_with(STATE);
-    if !is_made && let Err(error) = access(existing, Access::WRITE_OK) {
-        let (dir, existing) = (dir.display(), existing.display());
+    let is_created_by_systemd = existing_dir != dir && dir.starts_with(STATE_ROOT_DIR);
+    if !is_created_by_systemd && let Err(error) = access(existing_dir, Access::WRITE_OK) {
+        let dir = dir.display();
+        let existing_dir = existing_dir.display();
         bail!(
-            "this user cannot write to {existing}: {error}; run: install -d -m 0750 -o packetboat -g packetboat {dir}"
+            "this user cannot write to {existing_dir}: {error}; run: install -d -m 0750 -o packetboat -g packetboat {dir}"
         );
     }
-    let free = disk_free_bytes(existing)
-        .with_context(|| format!("cannot determine free space in {}", existing.display()))?;
-    let room = free + used_bytes(dir);
-    let limit = max_size_bytes.unwrap_or_else(|| SPOOL_BYTES_DEFAULT.min(room / 2));
-    let (limit_mib, room_mib) = (limit >> 20, room >> 20);
+
+    let free_bytes = disk_free_bytes(existing_dir)
+        .with_context(|| format!("cannot determine free space in {}", existing_dir.display()))?;
+    let available_bytes = free_bytes + used_bytes(dir);
+    let limit = max_size_bytes.unwrap_or_else(|| SPOOL_BYTES_DEFAULT.min(available_bytes / 2));
+
+    let limit_mib = limit / MIB;
+    let available_mib = available_bytes / MIB;
     ensure!(
-        limit <= room,
-        "can grow to {limit_mib} MiB, but only {room_mib} MiB is available; free up disk space or lower `spool.max_size`"
+        limit <= available_bytes,
+        "can grow to {limit_mib} MiB, but only {available_mib} MiB is available; free up disk space or lower `spool.max_size`"
     );
-    Ok(format!("can grow to {limit_mib} MiB, {room_mib} MiB available"))
+    Ok(format!("can grow to {limit_mib} MiB, {available_mib} MiB available"))
 }
 
 /// Returns the total size of the files in a directory.
 fn used_bytes(dir: &Path) -> u64 {
-    let files = fs::read_dir(dir).into_iter().flatten().flatten();
-    files.filter_map(|file| file.metadata().ok()).map(|file| file.len()).sum()
+    let Ok(entries) = fs::read_dir(dir) else { return 0 };
+    entries.flatten().filter_map(|entry| entry.metadata().ok()).map(|metadata| metadata.len()).sum()
 }
 
 /// Checks that a port is free or in use by this node.
-fn listen(address: SocketAddr, has_udp: bool, process: &str) -> Result<String> {
-    let bound = TcpListener::bind(address).map(drop);
-    let bound = if has_udp { bound.and_then(|()| UdpSocket::bind(address).map(drop)) } else { bound };
-    match bound {
+fn listen(address: SocketAddr, has_udp: bool, pid: &str) -> Result<String> {
+    match try_bind(address, has_udp) {
         Ok(()) => Ok("is free".to_owned()),
         Err(error) if error.kind() == io::ErrorKind::AddrInUse => {
-            let is_own = listens(process, address.port());
+            let is_own = listens(pid, address.port());
             ensure!(is_own, "another program is using this port; stop it or choose another port");
-            Ok(format!("is in use by this node, process {process}"))
+            Ok(format!("is in use by this node, process {pid}"))
         }
         Err(error) => bail!("cannot listen on this address: {}", bind::explain(&error, address)),
     }
 }
 
+/// Binds a port and releases it again.
+fn try_bind(address: SocketAddr, has_udp: bool) -> io::Result<()> {
+    TcpListener::bind(address)?;
+    if has_udp {
+        UdpSocket::bind(address)?;
+    }
+    Ok(())
+}
+
 /// Checks that a Unix socket can be created or is in use by this node.
-async fn listen_unix(path: &Path, process: String) -> Result<String> {
+async fn listen_unix(path: &Path, pid: String) -> Result<String> {
     match is_left_over(path).await {
         Ok(_) => {}
-        Err(UnixSocketError::InUse { process: Some(id), .. }) if id.to_string() == process => {
-            return Ok(format!("is in use by this node, process {process}"));
+        Err(UnixSocketError::InUse { process: Some(id), .. }) if id.to_string() == pid => {
+            return Ok(format!("is in use by this node, process {pid}"));
         }
-        Err(fault) => return Err(fault.into()),
+        Err(error) => return Err(error.into()),
     }
+
     let dir = path.parent().unwrap_or(path);
     if dir != Path::new(RUNTIME) {
         access(dir, Access::WRITE_OK).with_context(|| {
@@ -273,21 +307,40 @@ async fn listen_unix(path: &Path, process: String) -> Result<String> {
 }
 
 /// Whether a process listens on a port. Matches the inodes of its file descriptors against the TCP tables in `/proc`.
-fn listens(process: &str, port: u16) -> bool {
-    let files = fs::read_dir(format!("/proc/{process}/fd")).into_iter().flatten().flatten();
-    let targets = files.filter_map(|file| fs::read_link(file.path()).ok());
-    let inodes: HashSet<String> = targets
-        .filter_map(|target| Some(target.to_str()?.strip_prefix("socket:[")?.strip_suffix(']')?.to_owned()))
-        .collect();
-    let port = format!(":{port:04X}");
-    ["tcp", "tcp6"].iter().any(|table| {
-        let table = fs::read_to_string(format!("/proc/{process}/net/{table}")).unwrap_or_default();
-        table.lines().any(|line| {
+fn listens(pid: &str, port: u16) -> bool {
+    let inodes = read_socket_inodes(pid);
+    let port_suffix = format!(":{port:04X}");
+
+    for protocol in ["tcp", "tcp6"] {
+        let table = fs::read_to_string(format!("/proc/{pid}/net/{protocol}")).unwrap_or_default();
+        for line in table.lines() {
             let fields: Vec<_> = line.split_whitespace().collect();
-            fields.get(1).is_some_and(|local| local.ends_with(&port))
-                && fields.get(9).is_some_and(|inode| inodes.contains(*inode))
-        })
-    })
+            let has_port =
+                fields.get(LOCAL_ADDRESS_COLUMN).is_some_and(|address| address.ends_with(&port_suffix));
+            let is_own_socket = fields.get(INODE_COLUMN).is_some_and(|inode| inodes.contains(*inode));
+            if has_port && is_own_socket {
+                return true;
+            }
+        }
+    }
+    false
+}
+
+/// Returns the inodes of the sockets that a process has open.
+fn read_socket_inodes(pid: &str) -> HashSet<String> {
+    let mut inodes = HashSet::new();
+    let Ok(descriptors) = fs::read_dir(format!("/proc/{pid}/fd")) else { return inodes };
+
+    for descriptor in descriptors.flatten() {
+        if let Ok(target) = fs::read_link(descriptor.path())
+            && let Some(target) = target.to_str()
+            && let Some(rest) = target.strip_prefix("socket:[")
+            && let Some(inode) = rest.strip_suffix(']')
+        {
+            inodes.insert(inode.to_owned());
+        }
+    }
+    inodes
 }
 
 /// Checks the listener certificate, its key, and the client CAs.
@@ -296,8 +349,9 @@ async fn certificate(tls: &TlsServer) -> Result<String> {
     if let Some(client_ca) = &tls.client_ca {
         Authorities::read(client_ca).await?;
     }
-    if let Some(fault) = identity.certificate().time_fault(Clock::system().now_seconds()) {
-        bail!("{fault}; replace it");
+
+    if let Some(error) = identity.certificate().time_fault(Clock::system().now_seconds()) {
+        bail!("{error}; replace it");
     }
     Ok(format!("is valid for {}", identity.certificate().hosts()))
 }
@@ -307,9 +361,9 @@ async fn upstream(server: Server<'_>, endpoint: Endpoint, node: &str) -> Result<
     Ok(match server {
         // Logging in also checks the passcode file and the TLS files.
         Server::Stomp(upstream) => {
-            let only = StompUpstream { endpoints: vec![endpoint], ..upstream.clone() };
-            stomp::connect(&only, Some(node), &StompSettings::default()).await?;
-            let certificate = if only.tls.is_some() { "certificate is valid, " } else { "" };
+            let single_upstream = StompUpstream { endpoints: vec![endpoint], ..upstream.clone() };
+            stomp::connect(&single_upstream, Some(node), &StompSettings::default()).await?;
+            let certificate = if single_upstream.tls.is_some() { "certificate is valid, " } else { "" };
             format!("{certificate}login succeeded")
         }
         // Graphite cannot be tested any further without sending a metric.
@@ -334,6 +388,7 @@ async fn upstream(server: Server<'_>, endpoint: Endpoint, node: &str) -> Result<
 fn accepts_remote_write(window: Option<Duration>) -> String {
     const WITHOUT_WINDOW: Duration = Duration::from_secs(3600);
     let Some(window) = window else { return "accepts remote write".to_owned() };
+
     let setting =
         if window.is_zero() { "no".to_owned() } else { format!("{} of", forwarder::Rounded(window)) };
     format!(

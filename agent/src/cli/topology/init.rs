@@ -18,7 +18,7 @@ use rustix::process::geteuid;
 use self::next_steps::NextSteps;
 pub(super) use self::questions::Questions;
 use super::file;
-use crate::cli::TOPOLOGY;
+use crate::cli::{STATE_ROOT_DIR, TOPOLOGY};
 
 /// The example topology installed by the package. It is safe to overwrite if unmodified.
 const SHIPPED: &str = include_str!("../../../../deploy/topology.yaml");
@@ -57,89 +57,120 @@ pub(in crate::cli) struct InitArguments {
 
 pub(super) fn run(arguments: &InitArguments) -> Result<()> {
     let stdin = io::stdin();
-    let is_asked = arguments.to.is_none() && stdin.is_terminal();
-    let mut questions = is_asked.then(|| Questions::new(stdin.lock(), io::stderr()));
-    let output = Some(&*arguments.output).filter(|file| *file != Path::new("-"));
-    let old =
-        output.map(|file| replaceable(file, arguments.force, questions.as_mut())).transpose()?.flatten();
-    let first = match &mut questions {
-        Some(questions) => questions.first(arguments)?,
+    let is_interactive = arguments.to.is_none() && stdin.is_terminal();
+    let mut prompter = if is_interactive { Some(Questions::new(stdin.lock(), io::stderr())) } else { None };
+
+    let is_stdout = arguments.output == Path::new("-");
+    let old_contents =
+        if is_stdout { None } else { replaceable(&arguments.output, arguments.force, prompter.as_mut())? };
+
+    let settings = match &mut prompter {
+        Some(prompter) => prompter.first(arguments)?,
         None => from_flags(arguments)?,
     };
-    let output = output.map(path::absolute).transpose()?;
-    let (text, mesh) = write(&first, output.as_deref())?;
-    let mut out = io::stdout().lock();
-    let Some(output) = output else { return Ok(out.write_all(text.as_bytes())?) };
 
-    let old = old.filter(|old| old != text.as_bytes());
-    save(&output, &text, old.as_deref())?;
-    let old = old.and_then(|old| Topology::parse(&String::from_utf8_lossy(&old)).ok());
-    let changes =
-        old.iter().flat_map(|old| plan(old, &mesh).into_iter().filter(|it| old.agent(&it.node).is_ok()));
-    for change in changes.filter(|change| change.effect == Effect::Orphan) {
-        writeln!(out, "If metrics are queued on `{}`: {}.", change.node, change.text)?;
+    if is_stdout {
+        let (text, _) = write(&settings, None)?;
+        io::stdout().write_all(text.as_bytes())?;
+        return Ok(());
     }
+
+    let output = path::absolute(&arguments.output)?;
+    let (text, mesh) = write(&settings, Some(&output))?;
+    let mut out = io::stdout().lock();
+    let old_contents = old_contents.filter(|contents| contents != text.as_bytes());
+    save(&output, &text, old_contents.as_deref())?;
+
+    let old_mesh =
+        old_contents.and_then(|contents| Topology::parse(&String::from_utf8_lossy(&contents)).ok());
+    if let Some(old_mesh) = &old_mesh {
+        for change in plan(old_mesh, &mesh) {
+            if change.effect == Effect::Orphan && old_mesh.agent(&change.node).is_ok() {
+                writeln!(out, "If metrics are queued on `{}`: {}.", change.node, change.text)?;
+            }
+        }
+    }
+
     let has_units = output == Path::new(TOPOLOGY) && has_units();
-    Ok(write!(out, "{}", NextSteps { mesh: &mesh, old: old.as_ref(), file: &output, has_units })?)
+    write!(out, "{}", NextSteps { mesh: &mesh, old: old_mesh.as_ref(), file: &output, has_units })?;
+    Ok(())
 }
 
-/// Writes `text` to `file`, and backs up the previous contents, `old`, if they differ.
-pub(super) fn save(file: &Path, text: &str, old: Option<&[u8]>) -> Result<()> {
-    let cannot_write = || cannot_write(file);
-    let old = old.filter(|old| *old != text.as_bytes());
-    let copy = old.map(|old| keep_copy(file, old)).transpose().with_context(cannot_write)?;
-    file::replace(file, text).with_context(cannot_write)?;
-    let kept = copy.map(|copy| format!(" The previous file was saved as {}.", copy.display()));
-    Ok(writeln!(io::stdout(), "Wrote {}.{}", file.display(), kept.unwrap_or_default())?)
+/// Writes `text` to `file`, and backs up `old_contents` if they differ.
+pub(super) fn save(file: &Path, text: &str, old_contents: Option<&[u8]>) -> Result<()> {
+    let mut backup_note = String::new();
+    if let Some(old_contents) = old_contents
+        && old_contents != text.as_bytes()
+    {
+        let backup = keep_copy(file, old_contents).with_context(|| cannot_write(file))?;
+        backup_note = format!(" The previous file was saved as {}.", backup.display());
+    }
+
+    file::replace(file, text).with_context(|| cannot_write(file))?;
+    writeln!(io::stdout(), "Wrote {}.{backup_note}", file.display())?;
+    Ok(())
 }
 
 /// Returns the spool directory of `agent` for a topology written to `output`. Only root and the systemd units can
 /// create directories under `/var/lib`.
 pub(super) fn spool_dir(output: Option<&Path>, agent: &str) -> PathBuf {
-    match output.filter(|output| *output != Path::new(TOPOLOGY) && !geteuid().is_root()) {
-        None => Path::new("/var/lib/packetboat").join(agent),
-        Some(output) => output.with_file_name("spool").join(agent),
+    if let Some(output) = output
+        && output != Path::new(TOPOLOGY)
+        && !geteuid().is_root()
+    {
+        return output.with_file_name("spool").join(agent);
     }
+    Path::new(STATE_ROOT_DIR).join(agent)
 }
 
 fn cannot_write(file: &Path) -> String {
-    let who = if geteuid().is_root() { "" } else { "use sudo, or " };
-    format!("cannot write {} ({who}choose another file with -o)", file.display())
+    let sudo_hint = if geteuid().is_root() { "" } else { "use sudo, or " };
+    format!("cannot write {} ({sudo_hint}choose another file with -o)", file.display())
 }
 
 /// Checks that `file` may be written, so that the command fails before the main prompts. Returns its current contents.
 pub(super) fn replaceable(
     file: &Path,
     force: bool,
-    questions: Option<&mut Questions<impl io::BufRead, impl Write>>,
+    prompter: Option<&mut Questions<impl io::BufRead, impl Write>>,
 ) -> Result<Option<Vec<u8>>> {
     let dir = path::absolute(file)?.with_file_name("");
     fs::create_dir_all(&dir).with_context(|| cannot_write(file))?;
     rustix::fs::access(&dir, rustix::fs::Access::WRITE_OK).with_context(|| cannot_write(file))?;
+
     let name = file.display();
-    let old = match fs::metadata(file) {
+    let old_contents = match fs::metadata(file) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-        Ok(old) if !old.is_file() => bail!("{name} is not a regular file; pass a file or `-` to -o"),
+        Ok(metadata) if !metadata.is_file() => {
+            bail!("{name} is not a regular file; pass a file or `-` to -o")
+        }
         _ => fs::read(file).with_context(|| format!("cannot read {name}"))?,
     };
-    let is_told = match questions {
-        _ if force || old.is_empty() || old == SHIPPED.as_bytes() => true,
-        Some(questions) => {
-            questions.yes_or_no(&format!("{name} already exists. Overwrite it and keep a backup?"))?
-        }
-        None => false,
+    if old_contents.is_empty() {
+        return Ok(None);
+    }
+
+    let may_overwrite = if force || old_contents == SHIPPED.as_bytes() {
+        true
+    } else if let Some(prompter) = prompter {
+        prompter.yes_or_no(&format!("{name} already exists. Overwrite it and keep a backup?"))?
+    } else {
+        false
     };
-    ensure!(is_told, "{name} already exists; overwrite it with --force, or choose another file with -o");
-    Ok(Some(old).filter(|old| !old.is_empty()))
+    ensure!(
+        may_overwrite,
+        "{name} already exists; overwrite it with --force, or choose another file with -o"
+    );
+    Ok(Some(old_contents))
 }
 
 fn from_flags(arguments: &InitArguments) -> Result<First> {
-    let missing =
+    let no_destination =
         "no destination given; pass one, such as --to graphite://HOST:2003, or run this in a terminal";
     Ok(First {
         mesh: arguments.mesh.clone().unwrap_or_else(|| MESH.to_owned()),
         agent: arguments.agent.clone().unwrap_or_else(|| AGENT.to_owned()),
-        to: arguments.to.clone().context(missing)?,
+        to: arguments.to.clone().context(no_destination)?,
         login: arguments.login.clone(),
         consumer: arguments.consumer.clone(),
         open: arguments.open,
@@ -147,21 +178,23 @@ fn from_flags(arguments: &InitArguments) -> Result<First> {
 }
 
 /// Generates the topology for the file `output`, and validates it as a node would.
-fn write(first: &First, output: Option<&Path>) -> Result<(String, Mesh)> {
-    let protocol = first.to.protocol;
+fn write(settings: &First, output: Option<&Path>) -> Result<(String, Mesh)> {
+    let protocol = settings.to.protocol;
     ensure!(
-        first.login.is_none() || protocol != Scheme::Graphite,
+        settings.login.is_none() || protocol != Scheme::Graphite,
         "Graphite does not support authentication; remove --login"
     );
     let no_broker = "a consumer requires a broker; remove --consumer, or use --to stomp://HOST:PORT";
-    ensure!(first.consumer.is_none() || protocol == Scheme::Stomp, no_broker);
+    ensure!(settings.consumer.is_none() || protocol == Scheme::Stomp, no_broker);
+
     let output = output.unwrap_or(Path::new(TOPOLOGY));
-    let spool_dir = spool_dir(Some(output), &first.agent);
-    let passcode_file = output.with_file_name(format!("{}.passcode", first.to.name()));
-    let text = first.text(Here { spool_dir: &spool_dir, passcode_file: &passcode_file, is_own: &is_own });
-    let mesh = Topology::parse(&text).map_err(|faults| {
-        let faults: Vec<String> = faults.faults().iter().map(ToString::to_string).collect();
-        anyhow!("nothing was written: {}", faults.join(". "))
+    let spool_dir = spool_dir(Some(output), &settings.agent);
+    let passcode_file = output.with_file_name(format!("{}.passcode", settings.to.name()));
+    let text = settings.text(Here { spool_dir: &spool_dir, passcode_file: &passcode_file, is_own: &is_own });
+
+    let mesh = Topology::parse(&text).map_err(|errors| {
+        let errors: Vec<String> = errors.faults().iter().map(ToString::to_string).collect();
+        anyhow!("nothing was written: {}", errors.join(". "))
     })?;
     Ok((text, mesh))
 }
@@ -176,18 +209,20 @@ fn is_own(host: &str) -> bool {
     }
 }
 
-/// Backs up `file`, whose contents are `old`, in the same directory without overwriting a different backup.
-fn keep_copy(file: &Path, old: &[u8]) -> io::Result<PathBuf> {
-    let ending = if old == SHIPPED.as_bytes() { "example" } else { "old" };
-    let mut copy = PathBuf::from(format!("{}.{ending}", file.display()));
+/// Backs up `file`, which contains `old_contents`, in the same directory without overwriting a different backup.
+fn keep_copy(file: &Path, old_contents: &[u8]) -> io::Result<PathBuf> {
+    let extension = if old_contents == SHIPPED.as_bytes() { "example" } else { "old" };
+    let mut backup = PathBuf::from(format!("{}.{extension}", file.display()));
     for number in 2.. {
-        if copy.symlink_metadata().is_err() || fs::read(&copy).is_ok_and(|other| other == old) {
+        let is_unused = backup.symlink_metadata().is_err();
+        if is_unused || fs::read(&backup).is_ok_and(|contents| contents == old_contents) {
             break;
         }
-        copy.set_extension(format!("{ending}{number}"));
+        backup.set_extension(format!("{extension}{number}"));
     }
-    fs::copy(file, &copy)?;
-    Ok(copy)
+
+    fs::copy(file, &backup)?;
+    Ok(backup)
 }
 
 /// Whether systemd is running and the package's units are installed.

@@ -21,20 +21,26 @@ pub(in crate::cli) struct PlanArguments {
 }
 
 pub(super) fn run(arguments: &PlanArguments) -> Result<(), Failure> {
-    let (old, now_ms) = (load(&arguments.old)?, Clock::system().now_ms());
-    let changes = plan(&old, &load(&arguments.new)?);
+    let old_mesh = load(&arguments.old)?;
+    let now_ms = Clock::system().now_ms();
+    let changes = plan(&old_mesh, &load(&arguments.new)?);
+
     let mut out = io::stdout().lock();
     if changes.is_empty() {
         writeln!(out, "no node is affected")?;
     }
+
     let width = changes.iter().map(|change| change.node.len()).max().unwrap_or(0);
     for Change { effect, node, text, limit } in changes {
-        let numbers = limit.map(|limit| match spools::count(&old, effect, &limit, now_ms) {
-            Ok(Some(numbers)) => format!(": {numbers}"),
-            Ok(None) => "; run this on the node's host to see metric counts".to_owned(),
-            Err(error) => format!("; cannot count metrics: {}", OneLine(format_args!("{error:#}"))),
-        });
-        writeln!(out, "{effect:7}  {node:width$}  {text}{}", numbers.unwrap_or_default())?;
+        let mut impact = String::new();
+        if let Some(limit) = limit {
+            impact = match spools::count(&old_mesh, effect, &limit, now_ms) {
+                Ok(Some(counts)) => format!(": {counts}"),
+                Ok(None) => "; run this on the node's host to see metric counts".to_owned(),
+                Err(error) => format!("; cannot count metrics: {}", OneLine(format_args!("{error:#}"))),
+            };
+        }
+        writeln!(out, "{effect:7}  {node:width$}  {text}{impact}")?;
     }
     Ok(())
 }

@@ -34,29 +34,32 @@ pub(super) fn run(arguments: &RouteArguments) -> Result<(), Failure> {
     let mesh = load(arguments.topology.path())?;
     let agents = match &arguments.from {
         Some(name) => {
-            vec![
-                mesh.agent(name)
-                    .map_err(|missing| Failure::wrong_node(arguments.topology.path(), &missing))?,
-            ]
+            let agent =
+                mesh.agent(name).map_err(|error| Failure::wrong_node(arguments.topology.path(), &error))?;
+            vec![agent]
         }
         None => mesh.agents.iter().collect(),
     };
     let queue = queue(&mesh, arguments.queue.as_deref())?;
-    let (hops, mut out) = (Hops::of(&mesh), io::stdout().lock());
-    let route =
+
+    let hops = Hops::of(&mesh);
+    let trace =
         |name: &str| hops.route(agents.iter().map(|agent| Stop::Queue { node: &agent.name, queue }), name);
+
+    let mut out = io::stdout().lock();
     if arguments.name == "-" {
         for line in io::stdin().lock().split(b'\n') {
             let line = line.context("cannot read standard input")?;
             let line = without_mark(&line).trim_ascii();
             match accepted_name(line) {
-                Some(name) => writeln!(out, "{}", fields(&name, Some(&route(&name))))?,
+                Some(name) => writeln!(out, "{}", fields(&name, Some(&trace(&name))))?,
                 None if line.is_empty() => {}
                 None => writeln!(out, "{}", fields(&String::from_utf8_lossy(line), None))?,
             }
         }
         return Ok(());
     }
+
     let name = &*arguments.name;
     if accepted_name(name.as_bytes()).as_deref() != Some(name) {
         let name = OneLine(name);
@@ -65,25 +68,26 @@ pub(super) fn run(arguments: &RouteArguments) -> Result<(), Failure> {
         )
         .into());
     }
-    show(&mut out, name, queue, &route(name))?;
+    show(&mut out, name, queue, &trace(name))?;
     Ok(())
 }
 
-fn queue<'m>(mesh: &'m Mesh, asked: Option<&str>) -> anyhow::Result<&'m str> {
-    let Some(asked) = asked else { return Ok(&mesh.queue) };
-    let known: Vec<&str> = mesh.queues.iter().map(|queue| &*queue.name).collect();
-    let found = known.iter().find(|queue| **queue == asked);
-    found.copied().with_context(|| {
-        format!("unknown queue `{asked}`; agents only accept metrics for {}", known.join(", "))
+fn queue<'m>(mesh: &'m Mesh, name: Option<&str>) -> anyhow::Result<&'m str> {
+    let Some(name) = name else { return Ok(&mesh.queue) };
+    let known_queues: Vec<&str> = mesh.queues.iter().map(|queue| &*queue.name).collect();
+    let queue = known_queues.iter().find(|queue| **queue == name);
+    queue.copied().with_context(|| {
+        format!("unknown queue `{name}`; agents only accept metrics for {}", known_queues.join(", "))
     })
 }
 
 /// The name under which an agent accepts `line`, which is a name or a whole metric.
 fn accepted_name(line: &[u8]) -> Option<String> {
-    let rest: &[u8] = if line::field_count(line) == 1 { b" 0 -1" } else { b"" };
-    let mut checked = Checked::default();
-    line::check(&[line, rest].concat(), Clock::system().now_seconds(), &mut checked);
-    checked.names().next().map(|name| String::from_utf8_lossy(name).into_owned())
+    // A bare name needs a value and a timestamp to pass validation.
+    let suffix: &[u8] = if line::field_count(line) == 1 { b" 0 -1" } else { b"" };
+    let mut validated = Checked::default();
+    line::check(&[line, suffix].concat(), Clock::system().now_seconds(), &mut validated);
+    validated.names().next().map(|name| String::from_utf8_lossy(name).into_owned())
 }
 
 /// Formats the machine-readable result. `route` is `None` for an invalid line, which every agent rejects.
@@ -94,18 +98,30 @@ fn fields(name: &str, route: Option<&Route<'_>>) -> String {
         Outcome::Waits => "waits",
         Outcome::Refused => "refused",
     };
-    let ends: Vec<_> = route.iter().flat_map(|route| &route.ends).map(ToString::to_string).collect();
-    let link = |hop: &Hop<'_>| match hop.way {
-        Way::Link(link) => Some(format!("{}/{}", hop.from, link.name)),
-        Way::Fetch | Way::Write => None,
-    };
-    let links: Vec<_> = route.iter().flat_map(|route| &route.hops).filter_map(link).collect();
-    let names = route.iter().flat_map(|route| &route.ruled).filter_map(|ruled| ruled.name.as_deref());
-    let of_links = route.iter().flat_map(|route| &route.hops).filter_map(|hop| hop.new_name.as_deref());
-    let mut names: Vec<_> = names.chain(of_links).filter(|new| *new != name).collect();
-    names.dedup();
-    let names = if names.is_empty() { String::new() } else { format!("\t{}", names.join(",")) };
-    format!("{}\t{outcome}\t{}\t{}{names}", OneLine(name), ends.join(","), links.join(","))
+
+    let mut ends = Vec::new();
+    let mut links = Vec::new();
+    let mut new_names = Vec::new();
+    if let Some(route) = route {
+        ends.extend(route.ends.iter().map(ToString::to_string));
+        new_names.extend(route.ruled.iter().filter_map(|effect| effect.name.as_deref()));
+        for hop in &route.hops {
+            if let Way::Link(link) = hop.way {
+                links.push(format!("{}/{}", hop.from, link.name));
+            }
+            if let Some(new_name) = hop.new_name.as_deref() {
+                new_names.push(new_name);
+            }
+        }
+    }
+    new_names.retain(|new_name| *new_name != name);
+    new_names.dedup();
+
+    let mut line = format!("{}\t{outcome}\t{}\t{}", OneLine(name), ends.join(","), links.join(","));
+    if !new_names.is_empty() {
+        line += &format!("\t{}", new_names.join(","));
+    }
+    line
 }
 
 /// Writes one line for each hop, and one for each place where the metric is stuck.
@@ -117,25 +133,8 @@ fn show(out: &mut impl Write, name: &str, queue: &str, route: &Route<'_>) -> io:
         Outcome::Refused => "does not reach every destination: a node rejects it",
     };
     writeln!(out, "{name} {outcome}")?;
-    let place = |stop: &Stop<'_>| match stop {
-        Stop::Queue { node, queue: there } if *there != queue => format!("{node} ({there})"),
-        _ => stop.to_string(),
-    };
-    let row = |hop: &Hop<'_>| {
-        let way = match hop.way {
-            Way::Link(link) => format!("over link {} to", link.name),
-            Way::Fetch => "is drained by".to_owned(),
-            Way::Write => "writes to".to_owned(),
-        };
-        let new_name = hop.new_name.as_ref().map(|name| format!(", as {name}")).unwrap_or_default();
-        (place(&hop.from), way, hop.to.iter().map(place).collect::<Vec<_>>().join(" or ") + &new_name)
-    };
-    let rows: Vec<_> = route.hops.iter().map(row).collect();
-    let from_width = rows.iter().map(|(from, ..)| from.len()).max().unwrap_or(0);
-    let way_width = rows.iter().map(|(_, way, _)| way.len()).max().unwrap_or(0);
-    for (from, way, to) in rows {
-        writeln!(out, "  {from:from_width$}  {way:way_width$}  {to}")?;
-    }
+    write_hops(out, queue, &route.hops)?;
+
     for Ruled { node, rules, name } in &route.ruled {
         let rules = rules.iter().map(|rule| format!("`{rule}`")).collect::<Vec<_>>().join(", then ");
         match name {
@@ -143,6 +142,7 @@ fn show(out: &mut impl Write, name: &str, queue: &str, route: &Route<'_>) -> io:
             None => writeln!(out, "DROPPED  by {node}: {rules}")?,
         }
     }
+
     for end in &route.ends {
         match end {
             Stop::Queue { node, queue } => writeln!(
@@ -158,11 +158,44 @@ fn show(out: &mut impl Write, name: &str, queue: &str, route: &Route<'_>) -> io:
                 out,
                 "KEPT     by {node}: a copy is queued for subscribers; if there are none, remove `serve` from {node}"
             )?,
-            Stop::Dropped(node) if !route.ruled.iter().any(|it| it.node == *node && it.name.is_none()) => {
-                writeln!(out, "DROPPED  by {node}: the `rules` of its links leave no route for it")?;
+            Stop::Dropped(node) => {
+                let is_explained =
+                    route.ruled.iter().any(|effect| effect.node == *node && effect.name.is_none());
+                if !is_explained {
+                    writeln!(out, "DROPPED  by {node}: the `rules` of its links leave no route for it")?;
+                }
             }
-            Stop::Database(..) | Stop::Consumer(_) | Stop::Dropped(_) => {}
+            Stop::Database(..) | Stop::Consumer(_) => {}
         }
+    }
+    Ok(())
+}
+
+/// Writes the hops in aligned columns. A queue is named only if it differs from `initial_queue`.
+fn write_hops(out: &mut impl Write, initial_queue: &str, hops: &[Hop<'_>]) -> io::Result<()> {
+    let format_stop = |stop: &Stop<'_>| match stop {
+        Stop::Queue { node, queue } if *queue != initial_queue => format!("{node} ({queue})"),
+        _ => stop.to_string(),
+    };
+
+    let mut rows = Vec::new();
+    for hop in hops {
+        let action = match hop.way {
+            Way::Link(link) => format!("over link {} to", link.name),
+            Way::Fetch => "is drained by".to_owned(),
+            Way::Write => "writes to".to_owned(),
+        };
+        let mut to = hop.to.iter().map(format_stop).collect::<Vec<_>>().join(" or ");
+        if let Some(name) = &hop.new_name {
+            to += &format!(", as {name}");
+        }
+        rows.push((format_stop(&hop.from), action, to));
+    }
+
+    let from_width = rows.iter().map(|(from, ..)| from.len()).max().unwrap_or(0);
+    let action_width = rows.iter().map(|(_, action, _)| action.len()).max().unwrap_or(0);
+    for (from, action, to) in rows {
+        writeln!(out, "  {from:from_width$}  {action:action_width$}  {to}")?;
     }
     Ok(())
 }
@@ -191,6 +224,7 @@ mod tests {
             .unwrap();
         let hops = Hops::of(&mesh);
         let ends = |name: String| hops.route([Stop::Queue { node: "a", queue: &mesh.queue }], &name).ends;
+
         for number in 0..20 {
             let labelled = format!("free{number};disk=|disk=my%20disk;disk=my_disk");
             assert_eq!(ends(labelled), ends(format!("free{number};disk=my_disk")));
@@ -212,24 +246,32 @@ agents:
       - { to: eu, name: two, match: a.**, queue: /queue/graphite }
       - { to: eu, name: copy, queue: /queue/b }
       - { to: eu, name: all, match: '**', queue: /queue/b }";
-        let mesh = Topology::parse(text).unwrap_or_else(|faults| panic!("{faults}"));
-        let (agent, hops) = (&mesh.agents[0], Hops::of(&mesh));
+        let mesh = Topology::parse(text).unwrap_or_else(|errors| panic!("{errors}"));
+        let agent = &mesh.agents[0];
+        let hops = Hops::of(&mesh);
         let backlogs = Backlogs::of(&mesh.view("a"), agent);
+
         for (number, queue) in mesh.queues.iter().enumerate() {
             for name in ["a.x", "a.x.y", "b", "b.x", "c", "a.x;tag=b"] {
                 let line = format!("{name} 1 1\n");
-                let piece = &backlogs.router.pieces(number, line.as_bytes())[0];
-                let links = &backlogs.router.link_sets()[piece.link_set].links;
-                let routed = links.iter().filter_map(|&link| match &backlogs.all[link].drained_by {
+                let chunk = &backlogs.router.pieces(number, line.as_bytes())[0];
+                let links = &backlogs.router.link_sets()[chunk.link_set].links;
+                let router_links = links.iter().filter_map(|&link| match &backlogs.all[link].drained_by {
                     DrainedBy::Link { link, .. } => Some(&agent.forward[*link].name),
                     DrainedBy::Subscribers => None,
                 });
-                let taken = hops.next(&Stop::Queue { node: "a", queue: &queue.name }, name);
-                let taken = taken.iter().filter_map(|hop| match hop.way {
+
+                let next_hops = hops.next(&Stop::Queue { node: "a", queue: &queue.name }, name);
+                let traced_links = next_hops.iter().filter_map(|hop| match hop.way {
                     Way::Link(link) => Some(&link.name),
                     Way::Fetch | Way::Write => None,
                 });
-                assert_eq!(taken.collect::<Vec<_>>(), routed.collect::<Vec<_>>(), "{name} on {}", queue.name);
+                assert_eq!(
+                    traced_links.collect::<Vec<_>>(),
+                    router_links.collect::<Vec<_>>(),
+                    "{name} on {}",
+                    queue.name
+                );
             }
         }
     }

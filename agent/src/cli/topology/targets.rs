@@ -53,6 +53,7 @@ pub(super) fn run(arguments: &TargetsArguments) -> Result<(), Failure> {
     for name in arguments.url.iter().map(|(name, _)| name).chain(&arguments.except) {
         arguments.topology.require_node(&mesh, name)?;
     }
+
     let text = serde_json::to_string_pretty(&groups(&mesh, arguments)?)? + "\n";
     match &arguments.output {
         Some(output) => {
@@ -66,26 +67,38 @@ pub(super) fn run(arguments: &TargetsArguments) -> Result<(), Failure> {
 /// Builds the target list, and reports skipped nodes on standard error.
 fn groups<'m>(mesh: &'m Mesh, arguments: &TargetsArguments) -> anyhow::Result<Vec<Group<'m>>> {
     let scraper = Scraper { host: arguments.on.as_deref(), prefers_tls: arguments.prefer_tls };
-    let (mut groups, mut owners, watchers) = (Vec::new(), BTreeMap::new(), watchers(mesh));
-    for target in
-        mesh.targets(scraper).iter().filter(|it| !arguments.except.iter().any(|name| name == it.name))
-    {
-        let given = arguments.url.iter().filter(|(name, _)| name == target.name);
-        let mut urls: Vec<&HttpUrl> = given.map(|(_, url)| url).collect();
-        match &target.url {
-            _ if !urls.is_empty() => {}
-            Ok(url) => urls.push(url),
-            Err(why) => writeln!(io::stderr(), "{}", left_out(target.name, *why, watchers.get(target.name)))?,
+    let reporting_peers = watchers(mesh);
+    let mut groups = Vec::new();
+    let mut owners = BTreeMap::new();
+
+    for target in &mesh.targets(scraper) {
+        if arguments.except.iter().any(|name| name == target.name) {
+            continue;
         }
+
+        let overrides = arguments.url.iter().filter(|(name, _)| name == target.name);
+        let mut urls: Vec<&HttpUrl> = overrides.map(|(_, url)| url).collect();
+        if urls.is_empty() {
+            match &target.url {
+                Ok(url) => urls.push(url),
+                Err(reason) => {
+                    let reporting_peer = reporting_peers.get(target.name).copied();
+                    writeln!(io::stderr(), "{}", left_out(target.name, *reason, reporting_peer))?;
+                }
+            }
+        }
+
         for url in urls {
             // The alerts identify nodes by address.
             if let Some(other) = owners.insert(url.endpoint.to_string(), target.name) {
-                let (name, address) = (target.name, &url.endpoint);
+                let name = target.name;
+                let address = &url.endpoint;
                 bail!("`{other}` and `{name}` have the same address, {address}; give each its own --url");
             }
             groups.push(group(mesh, target, url));
         }
     }
+
     anyhow::ensure!(!groups.is_empty(), "no node is reachable from Prometheus, so no targets were written");
     Ok(groups)
 }
@@ -93,7 +106,9 @@ fn groups<'m>(mesh: &'m Mesh, arguments: &TargetsArguments) -> anyhow::Result<Ve
 fn group<'m>(mesh: &'m Mesh, target: &Target<'m>, url: &HttpUrl) -> Group<'m> {
     // A `node` label would collide with the `node` label of the peer metrics.
     let mut labels = BTreeMap::from([("mesh", &*mesh.name), ("packetboat_node", target.name)]);
-    labels.extend(target.region.map(|region| ("region", region)));
+    if let Some(region) = target.region {
+        labels.insert("region", region);
+    }
     labels.insert("__scheme__", if url.is_tls { "https" } else { "http" });
     Group { targets: [url.endpoint.to_string()], labels }
 }
@@ -101,23 +116,29 @@ fn group<'m>(mesh: &'m Mesh, target: &Target<'m>, url: &HttpUrl) -> Group<'m> {
 /// Maps each agent to a peer that reports its backlog and detects when it goes silent.
 fn watchers(mesh: &Mesh) -> BTreeMap<String, &str> {
     let paths = Paths::of(mesh);
-    let mut watchers = BTreeMap::new();
+    let mut reporting_peers = BTreeMap::new();
     for agent in &mesh.agents {
-        let watched = paths.neighbours(&agent.name).into_iter().filter(|neighbour| neighbour.reports);
-        watchers.extend(watched.map(|neighbour| (neighbour.name, &*agent.name)));
+        for sender in paths.neighbours(&agent.name) {
+            if sender.reports {
+                reporting_peers.insert(sender.name, &*agent.name);
+            }
+        }
     }
-    watchers
+    reporting_peers
 }
 
-fn left_out(name: &str, why: Unreachable, watcher: Option<&&str>) -> String {
-    let why = match why {
+fn left_out(name: &str, reason: Unreachable, reporting_peer: Option<&str>) -> String {
+    let explanation = match reason {
         Unreachable::NoListener => "it has no `listen.http` or `listen.https`; add one",
         Unreachable::Loopback => {
             "it listens on loopback only; bind it to 0.0.0.0, or use --on if Prometheus runs on its host"
         }
         Unreachable::NoHost => "it has no `host`; add one, or use --url",
     };
-    let watched = watcher
-        .map(|watcher| format!(". The metrics of `{watcher}` show its backlog and whether it is reporting"));
-    format!("skipped `{name}`: {why}{}", watched.unwrap_or_default())
+
+    let mut message = format!("skipped `{name}`: {explanation}");
+    if let Some(peer) = reporting_peer {
+        message += &format!(". The metrics of `{peer}` show its backlog and whether it is reporting");
+    }
+    message
 }

@@ -27,22 +27,27 @@ impl fmt::Display for NextSteps<'_> {
             writeln!(f, "\nSave the passcode first. Type it, then press Enter and Ctrl-D:\n")?;
             writeln!(f, "  install {access} /dev/stdin {}", shell_word(file))?;
         }
-        let listen = &self.mesh.agents[0].listen;
-        let flag = |flag, protocol: Protocol| {
-            let port = listen
-                .plain(protocol)
-                .map(|it| it.port())
-                .filter(|port| Some(*port) != protocol.row().default_port);
-            port.map(|port| format!(" {flag} 127.0.0.1:{port}")).unwrap_or_default()
-        };
+
+        let start_command = if self.has_units { self.start_units() } else { self.start_processes() };
         writeln!(f, "\nStart Packetboat, send a test metric, and check the status:\n")?;
-        writeln!(f, "  {}", if self.has_units { self.start_units() } else { self.start_processes() })?;
-        writeln!(f, "  packetboat emit{} hello 1", flag("--to", Protocol::Stomp))?;
-        writeln!(f, "  packetboat status{}", flag("--url", Protocol::Pages))
+        writeln!(f, "  {start_command}")?;
+        writeln!(f, "  packetboat emit{} hello 1", self.format_address_flag("--to", Protocol::Stomp))?;
+        writeln!(f, "  packetboat status{}", self.format_address_flag("--url", Protocol::Pages))
     }
 }
 
 impl NextSteps<'_> {
+    /// Returns `flag` with the agent's address for `protocol`, or nothing if the agent uses the default port.
+    fn format_address_flag(&self, flag: &str, protocol: Protocol) -> String {
+        let Some(address) = self.mesh.agents[0].listen.plain(protocol) else { return String::new() };
+
+        let port = address.port();
+        if protocol.row().default_port == Some(port) {
+            return String::new();
+        }
+        format!(" {flag} 127.0.0.1:{port}")
+    }
+
     fn passcode_file(&self) -> Option<&Path> {
         let file = match self.mesh.agents[0].dials().first()?.server {
             Server::Stomp(broker) => broker.passcode_file.as_deref(),
@@ -55,28 +60,37 @@ impl NextSteps<'_> {
     /// Restarts the units, because a running unit still has its old listeners. Units removed from the topology are
     /// stopped first, because they may hold the same ports.
     fn start_units(&self) -> String {
-        let (new, old) = (units(self.mesh), self.old.map(units).unwrap_or_default());
-        let gone: Vec<&str> = old.iter().filter(|unit| !new.contains(unit)).map(String::as_str).collect();
+        let new_units = units(self.mesh);
+        let old_units = self.old.map(units).unwrap_or_default();
+        let removed_units: Vec<&str> =
+            old_units.iter().filter(|unit| !new_units.contains(unit)).map(String::as_str).collect();
+
         let mut commands = Vec::new();
-        if !gone.is_empty() {
-            commands.push(format!("systemctl disable --now {}", gone.join(" ")));
+        if !removed_units.is_empty() {
+            commands.push(format!("systemctl disable --now {}", removed_units.join(" ")));
         }
-        commands.extend(["enable", "restart"].map(|verb| format!("systemctl {verb} {}", new.join(" "))));
+        for verb in ["enable", "restart"] {
+            commands.push(format!("systemctl {verb} {}", new_units.join(" ")));
+        }
         commands.join(" && ")
     }
 
     fn start_processes(&self) -> String {
         let agent = &self.mesh.agents[0];
-        let file = if self.file == Path::new(TOPOLOGY) {
+        let topology_flag = if self.file == Path::new(TOPOLOGY) {
             String::new()
         } else {
             format!(" -t {}", shell_word(self.file))
         };
-        let consumers = self.mesh.consumers.iter().map(|consumer| {
-            let (name, dir) = (&consumer.name, agent.spool.dir.with_file_name(&consumer.name));
-            format!(" packetboat consumer {name}{file} --dead-letters {} &", shell_word(&dir))
-        });
-        format!("packetboat agent {}{file} &{}", agent.name, consumers.collect::<String>())
+
+        let mut commands = format!("packetboat agent {}{topology_flag} &", agent.name);
+        for consumer in &self.mesh.consumers {
+            let name = &consumer.name;
+            let dir = agent.spool.dir.with_file_name(name);
+            commands +=
+                &format!(" packetboat consumer {name}{topology_flag} --dead-letters {} &", shell_word(&dir));
+        }
+        commands
     }
 }
 
@@ -99,6 +113,7 @@ mod tests {
             NextSteps { mesh: &mesh, old: Some(&old), file: Path::new(TOPOLOGY), has_units: true }
                 .start_units()
         };
+
         assert_eq!(start("edge"), "systemctl enable packetboat@edge && systemctl restart packetboat@edge");
         assert!(
             start("us")

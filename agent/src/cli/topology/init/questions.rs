@@ -19,35 +19,45 @@ pub(in crate::cli::topology) struct Questions<R, W> {
 }
 
 impl<R: BufRead, W: Write> Questions<R, W> {
-    pub(super) fn new(answers: R, screen: W) -> Self {
-        Self { answers, screen }
+    pub(super) fn new(input: R, output: W) -> Self {
+        Self { answers: input, screen: output }
     }
 
-    pub(super) fn first(&mut self, given: &InitArguments) -> Result<First> {
+    pub(super) fn first(&mut self, flags: &InitArguments) -> Result<First> {
         let to = self.ask(NEXT_HOPS, "127.0.0.1:2003", NextHop::parse)?;
-        let (mut login, mut consumer) = (given.login.clone(), given.consumer.clone());
+
+        let mut login = flags.login.clone();
         if login.is_none() && to.protocol != Scheme::Graphite {
             login = self.optional("User name for that destination", |text| Ok(text.to_owned()))?;
         }
+
+        let mut consumer = flags.consumer.clone();
         if consumer.is_none() && to.protocol == Scheme::Stomp {
             let question = "Graphite address, to run a consumer for the broker on this host";
             consumer = self.optional(question, NextHop::parse_database)?;
         }
-        let open =
-            given.open || self.yes_or_no("Allow other hosts to send metrics without authentication?")?;
-        let mut name = |given: &Option<String>, question, default| match given {
-            Some(name) => Ok(name.clone()),
-            None => self.ask(question, default, parse_name),
+
+        let open = if flags.open {
+            true
+        } else {
+            self.yes_or_no("Allow other hosts to send metrics without authentication?")?
         };
-        let agent = name(&given.agent, "Name of the agent on this host", AGENT)?;
-        let mesh = name(&given.mesh, "Name of the mesh", MESH)?;
+        let agent = match &flags.agent {
+            Some(name) => name.clone(),
+            None => self.ask("Name of the agent on this host", AGENT, parse_name)?,
+        };
+        let mesh = match &flags.mesh {
+            Some(name) => name.clone(),
+            None => self.ask("Name of the mesh", MESH, parse_name)?,
+        };
+
         writeln!(self.screen)?;
         Ok(First { mesh, agent, to, login, consumer, open })
     }
 
     /// The default is no.
     pub(super) fn yes_or_no(&mut self, question: &str) -> Result<bool> {
-        self.ask(question, "y/N", |answer| match &*answer.to_ascii_lowercase() {
+        self.ask(question, "y/N", |response| match &*response.to_ascii_lowercase() {
             "y" | "yes" => Ok(true),
             "n" | "no" | "y/n" => Ok(false),
             _ => Err("answer y or n".to_owned()),
@@ -55,7 +65,10 @@ impl<R: BufRead, W: Write> Questions<R, W> {
     }
 
     fn optional<T>(&mut self, question: &str, parse: fn(&str) -> Result<T, String>) -> Result<Option<T>> {
-        self.ask(question, "none", |answer| (answer != "none").then(|| parse(answer)).transpose())
+        self.ask(question, "none", |response| match response {
+            "none" => Ok(None),
+            _ => parse(response).map(Some),
+        })
     }
 
     fn ask<T>(
@@ -68,16 +81,24 @@ impl<R: BufRead, W: Write> Questions<R, W> {
         loop {
             write!(self.screen, "{question} [{default}]: ")?;
             self.screen.flush()?;
+
             let mut line = Vec::new();
             if self.answers.read_until(b'\n', &mut line)? == 0 {
                 writeln!(self.screen)?;
                 bail!("unexpected end of input; nothing was written");
             }
+
             let line = String::from_utf8_lossy(&line);
-            match parse(Some(line.trim()).filter(|answer| !answer.is_empty()).unwrap_or(default)) {
-                Ok(answer) => return Ok(answer),
-                Err(fault) => writeln!(self.screen, "  {fault}")?,
+            let response = match line.trim() {
+                "" => default,
+                text => text,
+            };
+            match parse(response) {
+                Ok(value) => return Ok(value),
+                Err(error) => writeln!(self.screen, "  {error}")?,
             }
+
+            // Repeat only the last line of a long prompt.
             question = question.lines().last().unwrap_or(question);
         }
     }
@@ -89,31 +110,37 @@ mod tests {
 
     use super::*;
 
-    fn answer(flags: &[&str], answers: &str) -> (Result<First>, String) {
+    fn answer(flags: &[&str], input: &str) -> (Result<First>, String) {
         let matches =
             InitArguments::augment_args(Command::new("init").no_binary_name(true)).get_matches_from(flags);
-        let mut screen = Vec::new();
-        let first = Questions::new(answers.as_bytes(), &mut screen)
+        let mut output = Vec::new();
+        let settings = Questions::new(input.as_bytes(), &mut output)
             .first(&InitArguments::from_arg_matches(&matches).unwrap());
-        (first, String::from_utf8(screen).unwrap())
+        (settings, String::from_utf8(output).unwrap())
     }
 
     #[test]
     fn every_question_has_a_default() {
-        let first = answer(&[], "\n\n\n\n").0.unwrap();
-        assert_eq!((first.to.protocol, first.open, &*first.agent), (Scheme::Graphite, false, "edge"));
+        let settings = answer(&[], "\n\n\n\n").0.unwrap();
+
+        assert_eq!(settings.to.protocol, Scheme::Graphite);
+        assert!(!settings.open);
+        assert_eq!(settings.agent, "edge");
     }
 
     #[test]
     fn invalid_input_repeats_the_prompt_and_a_flag_skips_it() {
-        let (first, screen) =
+        let (settings, output) =
             answer(&["--mesh", "acme"], "amqp://mq\nstomp://mq\nme\ng\nperhaps\nY\nus east\nus-east\n");
-        let first = first.unwrap();
-        assert_eq!((&*first.mesh, &*first.agent, first.login.as_deref()), ("acme", "us-east", Some("me")));
-        assert!(first.open && first.consumer.is_some());
+
+        let settings = settings.unwrap();
+        assert_eq!(settings.mesh, "acme");
+        assert_eq!(settings.agent, "us-east");
+        assert_eq!(settings.login.as_deref(), Some("me"));
+        assert!(settings.open && settings.consumer.is_some());
         assert!(
-            screen.contains("`us east` is not a valid name") && !screen.contains("Name of the mesh"),
-            "{screen}"
+            output.contains("`us east` is not a valid name") && !output.contains("Name of the mesh"),
+            "{output}"
         );
     }
 

@@ -1,145 +1,215 @@
 //! Counts the metrics in local spools that exceed a new limit. Opens the spools read-only.
 
 use std::collections::HashMap;
-use std::time::Duration;
 
 use ::topology::model::{Agent, Mesh, WhenFull};
 use ::topology::plan::{Bound, Effect, Limit};
 use anyhow::Result;
 use forwarder::Wall;
 use forwarder::humanize::{grouped, size};
-use spool::{Amount, Change, ChangeAction, Inspection, LinkReport, OpenError, Selection, SpoolLimits};
+use spool::{Amount, Change, ChangeAction, Inspection, LinkReport, OpenError, Selection, SpoolLimits, Usage};
 
 /// Describes the effect of `limit` on the current contents of its spool. Returns `None` if the spool is not local.
-pub(super) fn count(old: &Mesh, effect: Effect, limit: &Limit, now_ms: i64) -> Result<Option<String>> {
-    let agent = old.agent(&limit.agent)?;
+pub(super) fn count(old_mesh: &Mesh, effect: Effect, limit: &Limit, now_ms: i64) -> Result<Option<String>> {
+    let agent = old_mesh.agent(&limit.agent)?;
     let spool = match Inspection::open(&agent.spool.dir) {
         Err(OpenError::Missing { .. }) => return Ok(None),
-        opened => opened?,
+        result => result?,
     };
     // Agents on several hosts may have the same `spool.dir`.
     if spool.owner()? != agent.name {
         return Ok(None);
     }
+
     let links = spool.links()?;
     let link = links.iter().find(|link| Some(&link.name) == limit.backlog.as_ref());
-    let amount = |of: fn(&LinkReport) -> Amount| match limit.backlog {
-        Some(_) => link.map(of).unwrap_or_default(),
-        None => stored_once(agent, &old.queue, &links, of),
+    let total = |select: fn(&LinkReport) -> Amount| match limit.backlog {
+        Some(_) => link.map(select).unwrap_or_default(),
+        None => stored_once(agent, &old_mesh.queue, &links, select),
     };
-    let (waiting, held) = (amount(|link| link.backlog.plus(link.unacknowledged)), amount(|link| link.held));
-    let dry_run = |selection: Selection, action| {
-        let Some(link) = link else { return Ok(0) };
+    let preview = LimitPreview {
+        spool: &spool,
+        effect,
+        is_per_link: limit.backlog.is_some(),
+        link,
+        usage: spool.usage()?,
+        undelivered: total(|link| link.backlog.plus(link.unacknowledged)),
+        unacknowledged: total(|link| link.unacknowledged),
+        held: total(|link| link.held),
+    };
+
+    let now = Wall(now_ms);
+    let description = match limit.bound {
+        Bound::Size(max_bytes) => preview.describe_size_limit(max_bytes),
+        Bound::Age(max_age) => preview.describe_age_limit(now - max_age)?,
+        Bound::HeldFor(hold_time) => preview.describe_hold_time_limit(now - hold_time)?,
+        Bound::HeldSize(max_bytes) => preview.describe_hold_size_limit(max_bytes),
+    };
+    Ok(Some(description))
+}
+
+/// The metrics that a new limit applies to: those of one link, or of the whole spool.
+struct LimitPreview<'a> {
+    spool: &'a Inspection,
+    effect: Effect,
+    is_per_link: bool,
+    /// The link that the limit applies to, if the spool has it.
+    link: Option<&'a LinkReport>,
+    usage: Usage,
+    /// The backlog plus the unacknowledged metrics.
+    undelivered: Amount,
+    unacknowledged: Amount,
+    held: Amount,
+}
+
+impl LimitPreview<'_> {
+    fn describe_size_limit(&self, max_bytes: u64) -> String {
+        let (excess_bytes, used_bytes) = if self.is_per_link {
+            let used_bytes = self.undelivered.file_bytes();
+            (used_bytes.saturating_sub(max_bytes), used_bytes)
+        } else {
+            let limits = self.spool_limits(max_bytes);
+            (limits.excess_bytes(self.usage), limits.needed_bytes(self.usage))
+        };
+
+        let mut label = format!("waiting metrics ({})", size(used_bytes));
+        if self.unacknowledged.lines > 0 {
+            label += &format!(
+                ", including {} unacknowledged metrics, which are evicted first",
+                lines(self.unacknowledged)
+            );
+        }
+
+        let excess_lines = beyond(self.undelivered, excess_bytes, used_bytes);
+        if self.effect == Effect::Refuse && excess_lines > self.unacknowledged.lines.unsigned_abs() {
+            return format!("backpressure starts immediately, with {} {label}", lines(self.undelivered));
+        }
+        told("about ", excess_lines, self.undelivered, &label)
+    }
+
+    /// The count is an upper bound: a batch is kept as long as any of its timestamps is within the limit.
+    fn describe_age_limit(&self, cutoff: Wall) -> Result<String> {
+        let selection = Selection {
+            waiting: true,
+            unacknowledged: true,
+            accepted_before_ms: Some(cutoff),
+            ..Selection::default()
+        };
+        let expired_lines = self.count_affected_lines(selection, ChangeAction::Discard)?;
+        Ok(told("up to ", expired_lines, self.undelivered, "waiting metrics"))
+    }
+
+    fn describe_hold_time_limit(&self, cutoff: Wall) -> Result<String> {
+        let replay = ChangeAction::Replay {
+            confirmed_ms: Wall::EPOCH..=cutoff,
+            pattern: None,
+            only_once: false,
+            until_now: false,
+        };
+        let selected_lines = self.count_affected_lines(Selection::default(), replay)?;
+
+        // The replay also selects unacknowledged batches, which `hold` does not limit.
+        let expired_lines = selected_lines.min(self.held.lines.unsigned_abs());
+        Ok(told("up to ", expired_lines, self.held, "held metrics"))
+    }
+
+    fn describe_hold_size_limit(&self, max_bytes: u64) -> String {
+        let excess_lines = if self.is_per_link {
+            let used_bytes = self.held.bytes.unsigned_abs();
+            beyond(self.held, used_bytes.saturating_sub(max_bytes), used_bytes)
+        } else {
+            // Held metrics can use only the space left by the backlog.
+            let limits = self.spool_limits(max_bytes);
+            let excess_bytes = limits.soft_excess_bytes(self.usage);
+            beyond(self.held, excess_bytes, limits.evictable_bytes(self.usage).max(1))
+        };
+        told("about ", excess_lines, self.held, "held metrics")
+    }
+
+    fn spool_limits(&self, max_bytes: u64) -> SpoolLimits {
+        let when_full = if self.effect == Effect::Refuse { WhenFull::Refuse } else { WhenFull::DropOldest };
+        SpoolLimits::of_size(max_bytes, when_full)
+    }
+
+    /// Counts the lines of the link that `action` would affect, using a dry run.
+    fn count_affected_lines(&self, selection: Selection, action: ChangeAction) -> Result<u64> {
+        let Some(link) = self.link else { return Ok(0) };
+
         let selection = Selection { link: Some(link.name.clone()), ..selection };
-        let touched = spool.dry_run(Change { selection, action, is_dry_run: true });
-        touched.map(|touched| touched.iter().map(|it| it.lines).sum())
-    };
-    let when_full = if effect == Effect::Refuse { WhenFull::Refuse } else { WhenFull::DropOldest };
-    let (usage, limits) = (spool.usage()?, |bytes| SpoolLimits::of_size(bytes, when_full));
-    let before = |time: Duration| Wall(now_ms) - time;
-    Ok(Some(match limit.bound {
-        Bound::Size(bytes) => {
-            let (excess, taken) = match limit.backlog {
-                Some(_) => (waiting.file_bytes().saturating_sub(bytes), waiting.file_bytes()),
-                None => (limits(bytes).excess_bytes(usage), limits(bytes).needed_bytes(usage)),
-            };
-            let unacknowledged = amount(|link| link.unacknowledged);
-            let mut state = format!("waiting metrics ({})", size(taken));
-            if unacknowledged.lines > 0 {
-                state += &format!(
-                    ", including {} unacknowledged metrics, which are evicted first",
-                    lines(unacknowledged)
-                );
-            }
-            match beyond(waiting, excess, taken) {
-                0 => told("", 0, waiting, &state),
-                beyond if effect == Effect::Refuse && beyond > unacknowledged.lines.unsigned_abs() => {
-                    format!("backpressure starts immediately, with {} {state}", lines(waiting))
-                }
-                beyond => told("about ", beyond, waiting, &state),
-            }
-        }
-        // This is an upper bound: a batch is kept as long as any of its timestamps is within the limit.
-        Bound::Age(age) => {
-            let old = Selection {
-                waiting: true,
-                unacknowledged: true,
-                accepted_before_ms: Some(before(age)),
-                ..Selection::default()
-            };
-            told("up to ", dry_run(old, ChangeAction::Discard)?, waiting, "waiting metrics")
-        }
-        Bound::HeldFor(time) => {
-            let confirmed_ms = Wall::EPOCH..=before(time);
-            let old =
-                ChangeAction::Replay { confirmed_ms, pattern: None, only_once: false, until_now: false };
-            // The replay also selects unacknowledged batches, which `hold` does not limit.
-            let expired = dry_run(Selection::default(), old)?.min(held.lines.unsigned_abs());
-            told("up to ", expired, held, "held metrics")
-        }
-        // Held metrics can use only the space left by the backlog.
-        Bound::HeldSize(bytes) if limit.backlog.is_none() => {
-            let (excess, taken) =
-                (limits(bytes).soft_excess_bytes(usage), limits(bytes).evictable_bytes(usage));
-            told("about ", beyond(held, excess, taken.max(1)), held, "held metrics")
-        }
-        Bound::HeldSize(bytes) => {
-            let taken = held.bytes.unsigned_abs();
-            told("about ", beyond(held, taken.saturating_sub(bytes), taken), held, "held metrics")
-        }
-    }))
+        let affected = self.spool.dry_run(Change { selection, action, is_dry_run: true })?;
+        Ok(affected.iter().map(|batches| batches.lines).sum())
+    }
 }
 
 fn lines(amount: Amount) -> String {
     grouped(amount.lines.unsigned_abs())
 }
 
-fn told(accuracy: &str, beyond: u64, all: Amount, what: &str) -> String {
-    match beyond {
-        _ if all.lines == 0 => "currently none".to_owned(),
-        0 => format!("currently none of {} {what}", lines(all)),
-        _ => format!("currently {accuracy}{} of {} {what}", grouped(beyond), lines(all)),
+fn told(qualifier: &str, excess_lines: u64, total: Amount, label: &str) -> String {
+    if total.lines == 0 {
+        "currently none".to_owned()
+    } else if excess_lines == 0 {
+        format!("currently none of {} {label}", lines(total))
+    } else {
+        format!("currently {qualifier}{} of {} {label}", grouped(excess_lines), lines(total))
     }
 }
 
-/// Estimates how many lines of `amount` are in the `excess` of the `taken` bytes.
-fn beyond(amount: Amount, excess: u64, taken: u64) -> u64 {
-    let share = u128::from(amount.lines.unsigned_abs()) * u128::from(excess.min(taken));
-    u64::try_from(share / u128::from(taken.max(1))).unwrap_or(u64::MAX)
+/// Estimates how many lines of `amount`, which occupies `used_bytes`, are in `excess_bytes`.
+fn beyond(amount: Amount, excess_bytes: u64, used_bytes: u64) -> u64 {
+    let share = u128::from(amount.lines.unsigned_abs()) * u128::from(excess_bytes.min(used_bytes));
+    u64::try_from(share / u128::from(used_bytes.max(1))).unwrap_or(u64::MAX)
 }
 
-/// Totals the queued or held metrics of a spool, as selected by `of`, counting shared batches once. Links without
+/// The metrics of one queue, grouped by how its links share batches.
+#[derive(Default)]
+struct QueueAmounts {
+    subscribers: Amount,
+    /// The maximum over the links that share their batches.
+    shared: Amount,
+    /// The sum over the other links.
+    separate: Amount,
+}
+
+/// Totals the queued or held metrics of a spool, as selected by `select`, counting shared batches once. Links without
 /// `match` share their batches, and subscribers share the batches of all links. A removed link is counted separately
 /// because it may have had a `match`. A batch for several shards of a ring counts once per shard.
 fn stored_once(
     agent: &Agent,
     default_queue: &str,
     links: &[LinkReport],
-    of: fn(&LinkReport) -> Amount,
+    select: fn(&LinkReport) -> Amount,
 ) -> Amount {
-    let larger = |one: Amount, other: Amount| if one.bytes >= other.bytes { one } else { other };
-    let sum = |one: Amount, other: Amount| Amount {
-        batches: one.batches + other.batches,
-        lines: one.lines + other.lines,
-        bytes: one.bytes + other.bytes,
-    };
-    let mut queues: HashMap<&str, [Amount; 3]> = HashMap::new();
-    for link in links {
-        let (name, queue) = link.name.split_once(':').unwrap_or((&link.name, default_queue));
-        let [subscribed, shared, matched] = queues.entry(queue).or_default();
-        match agent.forward.iter().any(|it| it.name == name && !it.takes.reads_names()) {
-            _ if name == "subscribers" => *subscribed = of(link),
-            true => *shared = larger(*shared, of(link)),
-            false => *matched = sum(*matched, of(link)),
+    let mut queues: HashMap<&str, QueueAmounts> = HashMap::new();
+    for report in links {
+        let (name, queue) = report.name.split_once(':').unwrap_or((&report.name, default_queue));
+        let shares_batches = agent.forward.iter().any(|link| link.name == name && !link.takes.reads_names());
+
+        let amounts = queues.entry(queue).or_default();
+        if name == "subscribers" {
+            amounts.subscribers = select(report);
+        } else if shares_batches {
+            amounts.shared = max_by_bytes(amounts.shared, select(report));
+        } else {
+            amounts.separate = amounts.separate.plus(select(report));
         }
     }
-    let of_queues =
-        queues.into_values().map(|[subscribed, shared, matched]| larger(subscribed, sum(shared, matched)));
-    of_queues.fold(Amount::default(), sum)
+
+    let mut total = Amount::default();
+    for amounts in queues.into_values() {
+        let link_amount = amounts.shared.plus(amounts.separate);
+        total = total.plus(max_by_bytes(amounts.subscribers, link_amount));
+    }
+    total
+}
+
+fn max_by_bytes(first: Amount, second: Amount) -> Amount {
+    if first.bytes >= second.bytes { first } else { second }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
 
     use ::topology::Topology;
     use spool::{RawBatch, Spool, SpoolConfig};
@@ -149,17 +219,17 @@ mod tests {
     #[test]
     fn the_backlog_of_a_removed_link_is_counted_separately() {
         let text = "mesh: m\nagents: { a: { forward: [{ name: x, to: 'graphite://x' }, { name: y, to: 'graphite://y' }] } }";
-        let link = |(name, lines): (&str, i64)| LinkReport {
+        let link = |name: &str, lines: i64| LinkReport {
             name: name.to_owned(),
             backlog: Amount { batches: 1, lines, bytes: lines },
             ..LinkReport::default()
         };
-        let links = [("x", 100), ("y", 70), ("gone", 5)].map(link);
-        let stored =
-            stored_once(&Topology::parse(text).unwrap().agents[0], "/queue/graphite", &links, |link| {
-                link.backlog
-            });
-        assert_eq!(stored.lines, 105);
+        let links = [link("x", 100), link("y", 70), link("gone", 5)];
+        let mesh = Topology::parse(text).unwrap();
+
+        let total = stored_once(&mesh.agents[0], "/queue/graphite", &links, |link| link.backlog);
+
+        assert_eq!(total.lines, 105);
     }
 
     #[test]
@@ -179,14 +249,16 @@ mod tests {
             spool.transact(|transaction| transaction.append(&sealed)).unwrap();
         }
         drop(spool);
-        let counted = |agent: &str| {
+
+        let describe = |agent: &str| {
             let text =
                 format!("mesh: m\nagents: {{ {agent}: {{ spool: {{ dir: {} }} }} }}", dir.path().display());
             let bound = Bound::Age(Duration::from_secs(60));
             let limit = Limit { agent: agent.to_owned(), backlog: Some("eu".to_owned()), bound };
             count(&Topology::parse(&text).unwrap(), Effect::Drop, &limit, 120_000).unwrap()
         };
-        assert_eq!(counted("us-east").as_deref(), Some("currently up to 3 of 5 waiting metrics"));
-        assert_eq!(counted("another"), None);
+
+        assert_eq!(describe("us-east").as_deref(), Some("currently up to 3 of 5 waiting metrics"));
+        assert_eq!(describe("another"), None);
     }
 }

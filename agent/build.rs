@@ -14,26 +14,37 @@ fn main() {
 }
 
 fn revision() -> String {
-    let given = env::var("PACKETBOAT_REVISION").ok();
-    let known = given.or_else(of_archive).or_else(of_repository);
-    known.unwrap_or_else(|| "unknown".to_owned())
+    let revision =
+        env::var("PACKETBOAT_REVISION").ok().or_else(archive_revision).or_else(repository_revision);
+    revision.unwrap_or_else(|| "unknown".to_owned())
 }
 
 /// `git archive` expands the placeholder in this file, as configured in `.gitattributes`. GitHub archives do the same.
-fn of_archive() -> Option<String> {
+fn archive_revision() -> Option<String> {
     let text = include_str!("revision.txt").trim();
-    (!text.starts_with('$')).then(|| text.to_owned())
+    let is_placeholder = text.starts_with('$');
+    if is_placeholder { None } else { Some(text.to_owned()) }
 }
 
 /// Only release builds query git. Otherwise every commit would recompile the whole crate.
-fn of_repository() -> Option<String> {
+fn repository_revision() -> Option<String> {
     if env::var("PROFILE").is_ok_and(|profile| profile != "release") {
         return Some("development".to_owned());
     }
-    let git = |arguments: &[&str]| {
-        let answer = Command::new("git").args(arguments).output().ok().filter(|it| it.status.success())?;
-        Some(String::from_utf8(answer.stdout).ok()?.trim().to_owned())
-    };
-    println!("cargo::rerun-if-changed={}", git(&["rev-parse", "--git-path", "logs/HEAD"])?);
-    git(&["rev-parse", "--short=12", "HEAD"])
+
+    let reflog_path = run_git(&["rev-parse", "--git-path", "logs/HEAD"])?;
+    println!("cargo::rerun-if-changed={reflog_path}");
+
+    run_git(&["rev-parse", "--short=12", "HEAD"])
+}
+
+/// Returns the trimmed output of a git command, or `None` if it fails.
+fn run_git(arguments: &[&str]) -> Option<String> {
+    let output = Command::new("git").args(arguments).output().ok()?;
+    if !output.status.success() {
+        return None;
+    }
+
+    let stdout = String::from_utf8(output.stdout).ok()?;
+    Some(stdout.trim().to_owned())
 }

@@ -10,5 +10,3 @@ mod sequences;
 pub(crate) mod subscriber;
 pub(crate) mod uplink;
 mod validator;
-
-pub(crate) use crate::delivery::reader::written;

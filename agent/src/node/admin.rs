@@ -16,7 +16,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::state_file;
 
-const FILE: &str = "steering.json";
+const ADMIN_STATE_FILE: &str = "steering.json";
 
 /// The desired state, as set by admin commands.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -52,60 +52,76 @@ impl Admin {
 
     /// When `link` was paused, if it is paused.
     pub(super) fn paused_since_ms(&self, link: &str) -> Option<Wall> {
-        self.paused_since_ms.iter().find(|(paused, _)| covers(paused, link)).map(|(_, since_ms)| *since_ms)
+        let (_, paused_since) =
+            self.paused_since_ms.iter().find(|(paused_link, _)| covers(paused_link, link))?;
+        Some(*paused_since)
     }
 
-    /// The name of the enclosing link, if `part` is one queue of a link that is paused as a whole.
-    pub(super) fn paused_around(&self, part: &str) -> Option<&str> {
-        self.paused_since_ms.keys().map(String::as_str).find(|paused| *paused != part && covers(paused, part))
+    /// The name of the enclosing link, if `queue_link` is one queue of a link that is paused as a whole.
+    pub(super) fn paused_around(&self, queue_link: &str) -> Option<&str> {
+        self.paused_since_ms
+            .keys()
+            .map(String::as_str)
+            .find(|paused_link| *paused_link != queue_link && covers(paused_link, queue_link))
     }
 
     /// Applies a command. Repeating a command that is already in effect keeps the original timestamp.
-    fn apply(&mut self, order: &AdminCommand, now_ms: Wall) {
-        match order {
-            AdminCommand::Drain => _ = self.draining_since_ms.get_or_insert(now_ms),
+    fn apply(&mut self, command: &AdminCommand, now: Wall) {
+        match command {
+            AdminCommand::Drain => {
+                self.draining_since_ms.get_or_insert(now);
+            }
             AdminCommand::CancelDrain => self.draining_since_ms = None,
-            AdminCommand::Pause(link) => _ = self.paused_since_ms.entry(link.clone()).or_insert(now_ms),
-            AdminCommand::Resume(link) => self.paused_since_ms.retain(|paused, _| !covers(link, paused)),
+            AdminCommand::Pause(link) => {
+                self.paused_since_ms.entry(link.clone()).or_insert(now);
+            }
+            AdminCommand::Resume(link) => {
+                self.paused_since_ms.retain(|paused_link, _| !covers(link, paused_link))
+            }
         }
     }
 }
 
-/// Whether a command for the link `named` applies to `link`. Each additional queue of a link `eu` is named `eu:QUEUE`.
-pub(crate) fn covers(named: &str, link: &str) -> bool {
-    link.strip_prefix(named).is_some_and(|rest| rest.is_empty() || rest.starts_with(':'))
+/// Whether a command for the link `target` applies to `link`. Each additional queue of a link `eu` is named `eu:QUEUE`.
+pub(crate) fn covers(target: &str, link: &str) -> bool {
+    link.strip_prefix(target).is_some_and(|suffix| suffix.is_empty() || suffix.starts_with(':'))
 }
 
-/// Runs `link` until `stop`, except while an admin command has paused it.
+/// Runs a link until `stop`, except while an admin command has paused it.
 pub(super) async fn unless_paused<F: Future<Output = anyhow::Result<()>>>(
-    link: impl Fn(CancellationToken) -> F,
+    run_link: impl Fn(CancellationToken) -> F,
     watch: &LinkWatch,
-    mut orders: watch::Receiver<Admin>,
+    mut desired_state: watch::Receiver<Admin>,
     stop: CancellationToken,
 ) -> anyhow::Result<()> {
     while !stop.is_cancelled() {
-        let paused_since_ms = orders.borrow().paused_since_ms(watch.name());
-        let changed = async {
-            if orders.wait_for(|now| now.paused_since_ms(watch.name()) != paused_since_ms).await.is_err() {
+        let paused_since = desired_state.borrow().paused_since_ms(watch.name());
+        let pause_change = async {
+            let has_changed = |state: &Admin| state.paused_since_ms(watch.name()) != paused_since;
+            if desired_state.wait_for(has_changed).await.is_err() {
                 // The agent is shutting down.
                 std::future::pending().await
             }
         };
-        if let Some(since_ms) = paused_since_ms {
-            watch.pause(since_ms);
-            stop.run_until_cancelled(changed).await;
+
+        if let Some(since) = paused_since {
+            watch.pause(since);
+            stop.run_until_cancelled(pause_change).await;
             continue;
         }
         if watch.status().state == LinkState::Paused {
             watch.resume();
         }
-        let pause = stop.child_token();
-        let mut running = pin!(link(pause.clone()));
+
+        let stop_link = stop.child_token();
+        let mut link_task = pin!(run_link(stop_link.clone()));
         tokio::select! {
-            ended = &mut running => return ended,
-            () = changed => pause.cancel(),
+            result = &mut link_task => return result,
+            () = pause_change => stop_link.cancel(),
         }
-        running.await?;
+
+        // The link was paused. Let it shut down cleanly.
+        link_task.await?;
     }
     Ok(())
 }
@@ -113,18 +129,19 @@ pub(super) async fn unless_paused<F: Future<Output = anyhow::Result<()>>>(
 impl Orders {
     /// Loads the saved state from the spool directory `dir`.
     pub(super) async fn read(dir: &Path) -> Self {
-        let file = dir.join(FILE);
-        let kept = match fs::read(&file).await {
+        let file = dir.join(ADMIN_STATE_FILE);
+        let result = match fs::read(&file).await {
             Ok(text) => serde_json::from_slice(&text).map_err(io::Error::from),
             // Directory errors are reported when the spool is opened.
             Err(_) if !file.exists() => Ok(Admin::default()),
             Err(error) => Err(error),
         };
-        let admin = kept.unwrap_or_else(|error| {
+
+        let state = result.unwrap_or_else(|error| {
             tracing::warn!(file = %file.display(), %error, "cannot read the admin state file; any drain or link pause is cancelled");
             Admin::default()
         });
-        Self { file, wanted: watch::Sender::new(admin) }
+        Self { file, wanted: watch::Sender::new(state) }
     }
 
     /// Subscribes to the desired state.
@@ -134,21 +151,22 @@ impl Orders {
 
     /// Applies and saves a command. An error means that it was not saved. The command takes effect anyway, because a
     /// full disk must not prevent a drain.
-    pub(super) async fn take(&self, order: &AdminCommand, now_ms: Wall) -> io::Result<()> {
-        let mut admin = self.wanted.borrow().clone();
-        admin.apply(order, now_ms);
-        let kept = self.keep(&admin).await;
-        self.wanted.send_replace(admin);
-        kept
+    pub(super) async fn take(&self, command: &AdminCommand, now: Wall) -> io::Result<()> {
+        let mut state = self.wanted.borrow().clone();
+        state.apply(command, now);
+
+        let result = self.keep(&state).await;
+        self.wanted.send_replace(state);
+        result
     }
 
     /// Clears the pause of every link not in `links`, so that a future link with the same name does not start paused.
     pub(super) async fn forget_other_links(&self, links: &[&str]) {
-        let is_gone =
-            |paused: &String| !links.iter().any(|link| covers(paused, link) || covers(link, paused));
-        let gone: Vec<String> =
-            self.wanted.borrow().paused_since_ms.keys().filter(|it| is_gone(it)).cloned().collect();
-        for link in gone {
+        let exists = |name: &str| links.iter().any(|link| covers(name, link) || covers(link, name));
+        let removed_links: Vec<String> =
+            self.wanted.borrow().paused_since_ms.keys().filter(|name| !exists(name)).cloned().collect();
+
+        for link in removed_links {
             tracing::warn!(
                 link,
                 "this paused link was removed from the topology; a link that takes over its backlog is not paused"
@@ -158,15 +176,18 @@ impl Orders {
         }
     }
 
-    async fn keep(&self, admin: &Admin) -> io::Result<()> {
-        if *admin == Admin::default() {
-            match fs::remove_file(&self.file).await {
-                Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-                _ => {}
+    /// Writes the state file, or removes it if nothing is drained or paused.
+    async fn keep(&self, state: &Admin) -> io::Result<()> {
+        if *state == Admin::default() {
+            if let Err(error) = fs::remove_file(&self.file).await
+                && error.kind() != io::ErrorKind::NotFound
+            {
+                return Err(error);
             }
         } else {
-            state_file::replace(&self.file, serde_json::to_vec(admin)?).await?;
+            state_file::replace(&self.file, serde_json::to_vec(state)?).await?;
         }
+
         state_file::sync_directory_of(&self.file).await
     }
 }
@@ -178,40 +199,45 @@ mod tests {
     #[tokio::test]
     async fn admin_commands_survive_a_restart_and_keep_their_first_timestamp() {
         let dir = tempfile::tempdir().unwrap();
-        let orders = Orders::read(dir.path()).await;
+        let admin_state = Orders::read(dir.path()).await;
         let link = || "eu".to_owned();
-        for (now_ms, order) in
-            (1..).zip([AdminCommand::Drain, AdminCommand::Pause(link()), AdminCommand::Drain])
-        {
-            orders.take(&order, Wall(now_ms)).await.unwrap();
-        }
+
+        admin_state.take(&AdminCommand::Drain, Wall(1)).await.unwrap();
+        admin_state.take(&AdminCommand::Pause(link()), Wall(2)).await.unwrap();
+        admin_state.take(&AdminCommand::Drain, Wall(3)).await.unwrap();
+
         let expected =
             Admin { draining_since_ms: Some(Wall(1)), paused_since_ms: [(link(), Wall(2))].into() };
         assert_eq!(*Orders::read(dir.path()).await.wanted().borrow(), expected);
-        for order in [AdminCommand::CancelDrain, AdminCommand::Resume(link()), AdminCommand::CancelDrain] {
-            orders.take(&order, Wall(9)).await.unwrap();
+
+        for command in [AdminCommand::CancelDrain, AdminCommand::Resume(link()), AdminCommand::CancelDrain] {
+            admin_state.take(&command, Wall(9)).await.unwrap();
         }
-        assert!(!dir.path().join(FILE).exists());
+        assert!(!dir.path().join(ADMIN_STATE_FILE).exists());
     }
 
     #[tokio::test]
     async fn an_admin_command_takes_effect_even_if_it_cannot_be_saved() {
         let dir = tempfile::tempdir().unwrap();
-        let orders = Orders::read(&dir.path().join("gone")).await;
-        assert!(orders.take(&AdminCommand::Drain, Wall(1)).await.is_err());
-        assert!(orders.wanted().borrow().is_draining());
+        let admin_state = Orders::read(&dir.path().join("gone")).await;
+
+        assert!(admin_state.take(&AdminCommand::Drain, Wall(1)).await.is_err());
+        assert!(admin_state.wanted().borrow().is_draining());
     }
 
     #[tokio::test]
     async fn a_pause_ends_with_its_link() {
         let dir = tempfile::tempdir().unwrap();
-        let orders = Orders::read(dir.path()).await;
+        let admin_state = Orders::read(dir.path()).await;
         for link in ["old", "eu", "us:/queue/b"] {
-            orders.take(&AdminCommand::Pause(link.to_owned()), Wall(1)).await.unwrap();
+            admin_state.take(&AdminCommand::Pause(link.to_owned()), Wall(1)).await.unwrap();
         }
-        orders.forget_other_links(&["eu", "us", "older"]).await;
-        let admin = Orders::read(dir.path()).await.wanted().borrow().clone();
-        assert_eq!(admin.paused_since_ms.keys().collect::<Vec<_>>(), ["eu", "us:/queue/b"]);
-        assert_eq!((admin.paused_around("eu:/queue/b"), admin.paused_around("eu")), (Some("eu"), None));
+
+        admin_state.forget_other_links(&["eu", "us", "older"]).await;
+
+        let state = Orders::read(dir.path()).await.wanted().borrow().clone();
+        assert_eq!(state.paused_since_ms.keys().collect::<Vec<_>>(), ["eu", "us:/queue/b"]);
+        assert_eq!(state.paused_around("eu:/queue/b"), Some("eu"));
+        assert_eq!(state.paused_around("eu"), None);
     }
 }

@@ -44,6 +44,7 @@ const CLIENT_TIME: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The retry interval for opening the socket.
 const RETRY: Duration = Duration::from_secs(60);
+const ROOT_UID: u32 = 0;
 
 /// A request that a command sends to the running agent.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -78,12 +79,13 @@ pub(super) struct Controlled {
 }
 
 /// Opens the socket in `dir` immediately. The returned future serves requests forever.
-pub(super) fn serve(dir: PathBuf, agent: Controlled) -> impl Future<Output = ()> {
-    let mut bound = bind(&dir);
+pub(super) fn serve(dir: PathBuf, context: Controlled) -> impl Future<Output = ()> {
+    let mut bind_result = bind(&dir);
+
     async move {
         loop {
-            match bound {
-                Ok(listener) => answer_until_deleted(listener, &dir, &agent).await,
+            match bind_result {
+                Ok(listener) => answer_until_deleted(listener, &dir, &context).await,
                 Err(error) => {
                     tracing::warn!(
                         dir = %dir.display(),
@@ -93,23 +95,24 @@ pub(super) fn serve(dir: PathBuf, agent: Controlled) -> impl Future<Output = ()>
                     sleep(RETRY).await;
                 }
             }
-            bound = bind(&dir);
+            bind_result = bind(&dir);
         }
     }
 }
 
-async fn answer_until_deleted(listener: UnixListener, dir: &Path, agent: &Controlled) {
+async fn answer_until_deleted(listener: UnixListener, dir: &Path, context: &Controlled) {
     let mut clients = FuturesUnordered::new();
+
     // If the whole directory was deleted, wait for the spool to recreate it.
     while dir.join(CONTROL_SOCKET).exists() || !dir.exists() {
         tokio::select! {
-            Some(served) = clients.next() => {
-                if let Err(error) = served {
+            Some(result) = clients.next() => {
+                if let Err(error) = result {
                     tracing::debug!(%error, "a control connection failed");
                 }
             }
-            accepted = listener.accept(), if clients.len() < CLIENTS_MAX => match accepted {
-                Ok((stream, _)) => clients.push(converse(stream, agent)),
+            connection = listener.accept(), if clients.len() < CLIENTS_MAX => match connection {
+                Ok((stream, _)) => clients.push(converse(stream, context)),
                 Err(error) => {
                     tracing::warn!(%error, "cannot accept on the control socket, retrying in a minute");
                     sleep(RETRY).await;
@@ -123,40 +126,47 @@ async fn answer_until_deleted(listener: UnixListener, dir: &Path, agent: &Contro
 /// Opens the socket. The caller owns the spool, so a socket that already exists is left over from a crash.
 fn bind(dir: &Path) -> io::Result<UnixListener> {
     at_socket(dir, |path| {
-        match fs::remove_file(path) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-            _ => {}
+        if let Err(error) = fs::remove_file(path)
+            && error.kind() != io::ErrorKind::NotFound
+        {
+            return Err(error);
         }
         UnixListener::bind(path)
     })
 }
 
-/// Calls `act` with a path to the socket. The path fits into a socket address, even if the path of `dir` is
+/// Calls `operation` with a path to the socket. The path fits into a socket address, even if the path of `dir` is
 /// too long.
-fn at_socket<T>(dir: &Path, act: impl FnOnce(&Path) -> io::Result<T>) -> io::Result<T> {
+fn at_socket<T>(dir: &Path, operation: impl FnOnce(&Path) -> io::Result<T>) -> io::Result<T> {
     let path = dir.join(CONTROL_SOCKET);
     if path.as_os_str().len() <= UNIX_PATH_BYTES_MAX {
-        return act(&path);
+        return operation(&path);
     }
-    let dir = File::open(dir)?;
-    act(&Path::new("/proc/self/fd").join(dir.as_raw_fd().to_string()).join(CONTROL_SOCKET))
+
+    let open_dir = File::open(dir)?;
+    let short_path = Path::new("/proc/self/fd").join(open_dir.as_raw_fd().to_string()).join(CONTROL_SOCKET);
+    operation(&short_path)
 }
 
 /// Handles one request. If the request opened a tap, then streams the tap.
-async fn converse(mut stream: UnixStream, agent: &Controlled) -> io::Result<()> {
-    let mut line = String::new();
+async fn converse(mut stream: UnixStream, context: &Controlled) -> io::Result<()> {
+    let mut request_line = String::new();
     let mut reader = BufReader::new((&mut stream).take(REQUEST_BYTES_MAX));
-    timeout(CLIENT_TIME, reader.read_line(&mut line)).await??;
-    let user = stream.peer_cred()?.uid();
+    timeout(CLIENT_TIME, reader.read_line(&mut request_line)).await??;
+
+    let client_uid = stream.peer_cred()?.uid();
+    let is_authorized = client_uid == ROOT_UID || client_uid == geteuid().as_raw();
     let mut tap = None;
-    let answer = if user == 0 || user == geteuid().as_raw() {
-        carry_out(&line, agent, &mut tap).await
+    let response = if is_authorized {
+        carry_out(&request_line, context, &mut tap).await
     } else {
         Err("only root and the agent's own user may use its control socket".to_owned())
     };
-    let mut line = serde_json::to_vec(&answer)?;
-    line.push(b'\n');
-    timeout(CLIENT_TIME, stream.write_all(&line)).await??;
+
+    let mut response_line = serde_json::to_vec(&response)?;
+    response_line.push(b'\n');
+    timeout(CLIENT_TIME, stream.write_all(&response_line)).await??;
+
     match tap {
         Some(tap) => pass_on(tap, stream).await,
         None => Ok(()),
@@ -167,80 +177,103 @@ async fn converse(mut stream: UnixStream, agent: &Controlled) -> io::Result<()> 
 async fn pass_on(tap: Arc<Tap>, mut stream: UnixStream) -> io::Result<()> {
     loop {
         tokio::select! {
-            copies = tap.next() => stream.write_all(&copies).await?,
+            chunk = tap.next() => stream.write_all(&chunk).await?,
             _ = stream.read_u8() => return Ok(()),
         }
     }
 }
 
-async fn carry_out(request: &str, agent: &Controlled, tap: &mut Option<Arc<Tap>>) -> Result<Value, String> {
-    let request = serde_json::from_str(request).map_err(|error| {
+/// Executes one request, and returns its response. Sets `tap` if the request opens one.
+async fn carry_out(
+    request_line: &str,
+    context: &Controlled,
+    tap: &mut Option<Arc<Tap>>,
+) -> Result<Value, String> {
+    let request = serde_json::from_str(request_line).map_err(|error| {
         format!("the agent runs a different version and does not support this command: {error}")
     })?;
-    let answer = match request {
-        Request::Steer(_) | Request::Tap if agent.monitor.watched().node.kind == NodeKind::Consumer => {
+
+    let response = match request {
+        Request::Steer(_) | Request::Tap if context.monitor.watched().node.kind == NodeKind::Consumer => {
             return Err("this directory belongs to a consumer, and the command is only for agents".to_owned());
         }
         Request::Replay { first_ms, last_ms, site } => {
             let range = Period { first: first_ms, last: last_ms };
-            serde_json::to_value(agent.replays.start(range, site.as_deref(), agent.clock.now())?)
+            let replay_id = context.replays.start(range, site.as_deref(), context.clock.now())?;
+            serde_json::to_value(replay_id)
         }
-        Request::Change(change) => serde_json::to_value(make(change, agent).await?),
+        Request::Change(change) => serde_json::to_value(make(change, context).await?),
         Request::Resting => {
-            let resting = agent.spool.inspect(|spool| spool.resting_batches()).await;
-            serde_json::to_value(resting.map_err(|error| error.to_string())?)
+            let batches = context.spool.inspect(|spool| spool.resting_batches()).await;
+            serde_json::to_value(batches.map_err(|error| error.to_string())?)
         }
-        Request::Steer(order) => serde_json::to_value(steer(&order, agent).await?),
-        Request::Status => serde_json::to_value(
-            agent.monitor.status(ReadConsistency::Exact).await.map_err(|error| error.to_string())?,
-        ),
+        Request::Steer(command) => serde_json::to_value(steer(&command, context).await?),
+        Request::Status => {
+            let status = context.monitor.status(ReadConsistency::Exact).await;
+            serde_json::to_value(status.map_err(|error| error.to_string())?)
+        }
         Request::Tap => {
-            let opened = agent.intake.taps().open();
-            *tap = Some(opened.ok_or(format!("the agent already has {TAPS_MAX} taps: stop one of them"))?);
+            let Some(new_tap) = context.intake.taps().open() else {
+                return Err(format!("the agent already has {TAPS_MAX} taps: stop one of them"));
+            };
+            *tap = Some(new_tap);
             Ok(Value::Null)
         }
     };
-    answer.map_err(|error| error.to_string())
+    response.map_err(|error| error.to_string())
 }
 
-async fn steer(order: &AdminCommand, agent: &Controlled) -> Result<Option<String>, String> {
-    let _turn = agent.admin.lock().await;
-    let watched = agent.monitor.watched();
-    let links: Vec<&str> = watched.links.iter().map(|link| link.watch.name()).collect();
-    if let AdminCommand::Pause(link) | AdminCommand::Resume(link) = order
-        && !links.iter().any(|known| covers(link, known))
+/// Validates and applies an admin command. `Ok(Some(error))` means that it took effect but could not be saved.
+async fn steer(command: &AdminCommand, context: &Controlled) -> Result<Option<String>, String> {
+    let _guard = context.admin.lock().await;
+
+    let node_state = context.monitor.watched();
+    let links: Vec<&str> = node_state.links.iter().map(|link| link.watch.name()).collect();
+    if let AdminCommand::Pause(link) | AdminCommand::Resume(link) = command
+        && !links.iter().any(|name| covers(link, name))
     {
-        let known = if links.is_empty() { "none".to_owned() } else { links.join(", ") };
-        return Err(format!("the agent has no link `{link}`; it has {known}"));
+        let link_list = if links.is_empty() { "none".to_owned() } else { links.join(", ") };
+        return Err(format!("the agent has no link `{link}`; it has {link_list}"));
     }
-    let wanted = agent.orders.wanted().borrow().clone();
-    match order {
-        AdminCommand::CancelDrain if wanted.is_draining() && watched.draining_since_ms.is_some() => {
-            Sockets::bind_closed(&agent.listen)
+
+    let desired_state = context.orders.wanted().borrow().clone();
+    match command {
+        AdminCommand::CancelDrain
+            if desired_state.is_draining() && node_state.draining_since_ms.is_some() =>
+        {
+            // Check that the ports are still free, because the node exits if it cannot reopen them.
+            Sockets::bind_closed(&context.listen)
                 .await
                 .map_err(|error| format!("cannot cancel the drain: {error:#}"))?;
         }
         AdminCommand::Resume(link) => {
-            if let Some(whole) = wanted.paused_around(link) {
+            if let Some(parent_link) = desired_state.paused_around(link) {
                 return Err(format!(
-                    "`{link}` is part of `{whole}`, which is paused as a whole: resume `{whole}`"
+                    "`{link}` is part of `{parent_link}`, which is paused as a whole: resume `{parent_link}`"
                 ));
             }
         }
         _ => {}
     }
-    tracing::info!(?order, "received an admin command");
-    Ok(agent.orders.take(order, agent.clock.now()).await.err().map(|error| error.to_string()))
+
+    tracing::info!(order = ?command, "received an admin command");
+    match context.orders.take(command, context.clock.now()).await {
+        Ok(()) => Ok(None),
+        Err(save_error) => Ok(Some(save_error.to_string())),
+    }
 }
 
-async fn make(change: Change, agent: &Controlled) -> Result<Vec<Touched>, String> {
-    let (action, is_dry_run) = (change.action.to_string(), change.is_dry_run);
-    let touched = agent.spool.change(change, agent.clock.now()).await.map_err(|error| error.to_string())?;
+async fn make(change: Change, context: &Controlled) -> Result<Vec<Touched>, String> {
+    let action = change.action.to_string();
+    let is_dry_run = change.is_dry_run;
+    let affected_batches =
+        context.spool.change(change, context.clock.now()).await.map_err(|error| error.to_string())?;
+
     if !is_dry_run {
-        let metrics: u64 = touched.iter().map(|touched| touched.lines).sum();
+        let metrics: u64 = affected_batches.iter().map(|batches| batches.lines).sum();
         tracing::info!(action, metrics, "a command changed the spool");
     }
-    Ok(touched)
+    Ok(affected_batches)
 }
 
 /// The agent's response or error message. `None` if no agent is running.
@@ -248,7 +281,8 @@ pub(crate) type Asked<T> = io::Result<Option<Result<T, String>>>;
 
 /// Sends a request to the agent that owns the spool in `dir`.
 pub(crate) fn ask<T: DeserializeOwned>(dir: &Path, request: &Request) -> Asked<T> {
-    Ok(open(dir, request)?.map(|answer| answer.map(|(answer, _)| answer)))
+    let Some(result) = open(dir, request)? else { return Ok(None) };
+    Ok(Some(result.map(|(response, _stream)| response)))
 }
 
 /// Like [`ask`], but also returns the stream that follows the response.
@@ -263,14 +297,20 @@ pub(crate) fn open<T: DeserializeOwned>(
         }
         Err(error) => return Err(error),
     };
-    let mut line = serde_json::to_vec(request)?;
-    line.push(b'\n');
-    let mut answer = String::new();
-    match stream.get_mut().write_all(&line).and_then(|()| stream.read_line(&mut answer)) {
-        Ok(1..) => {
-            Ok(Some(serde_json::from_str::<Result<T, String>>(&answer)?.map(|answer| (answer, stream))))
-        }
-        // The caller treats a broken pipe as a closed standard output, so this error must be of another kind.
-        Ok(0) | Err(_) => Err(io::Error::other("the agent stopped before responding: run the command again")),
+
+    let mut request_line = serde_json::to_vec(request)?;
+    request_line.push(b'\n');
+
+    // The caller treats a broken pipe as a closed standard output, so this error must be of another kind.
+    let stopped_error = || io::Error::other("the agent stopped before responding: run the command again");
+    stream.get_mut().write_all(&request_line).map_err(|_| stopped_error())?;
+
+    let mut response_line = String::new();
+    let bytes_read = stream.read_line(&mut response_line).map_err(|_| stopped_error())?;
+    if bytes_read == 0 {
+        return Err(stopped_error());
     }
+
+    let result: Result<T, String> = serde_json::from_str(&response_line)?;
+    Ok(Some(result.map(|response| (response, stream))))
 }

@@ -1,13 +1,14 @@
 //! Returns freed heap memory to the OS after loading a topology. Loading a topology with 5,000 agents uses several
 //! times the memory that an agent needs afterwards, and glibc would keep it resident.
 
-/// Returns a copy of `kept`, and releases all free memory. The original's allocations are scattered across the freed
+/// Returns a copy of `value`, and releases all free memory. The original's allocations are scattered across the freed
 /// heap, where each would pin a whole page.
-pub(super) fn compact<T: Clone>(kept: T) -> T {
+pub(super) fn compact<T: Clone>(value: T) -> T {
     // Trimming also coalesces small free chunks, so the copy is not allocated in them.
     trim();
-    let copy = kept.clone();
-    drop(kept);
+    let copy = value.clone();
+
+    drop(value);
     trim();
     copy
 }

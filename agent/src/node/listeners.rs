@@ -28,6 +28,9 @@ use crate::tls::{Acceptor, Certificates, ClientCertificate, Listeners};
 use crate::users::Users;
 use crate::{http, stomp};
 
+/// How often a drain checks whether a session still uses a previous STOMP backend.
+const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(10);
+
 /// The certificate and the users that protect the listeners. Cheap to clone.
 #[derive(Debug, Clone)]
 pub(super) struct Guards {
@@ -53,10 +56,17 @@ pub(super) struct Sockets {
     unix: Option<graphite::UnixSocket>,
 }
 
+/// The running server of one protocol.
+struct ProtocolServer {
+    protocol: Protocol,
+    /// The TCP sockets that stay open during a drain.
+    tcp: Listeners,
+    tasks: TaskGroup,
+}
+
 /// The servers of a node.
 pub(super) struct Listening {
-    /// Each server with its TCP sockets.
-    servers: Vec<(Protocol, Listeners, TaskGroup)>,
+    servers: Vec<ProtocolServer>,
     stomp: watch::Sender<Arc<stomp::Backend>>,
     /// The previous STOMP backends. A drain waits until no session uses any of them.
     replaced: Vec<Weak<stomp::Backend>>,
@@ -76,34 +86,40 @@ impl Guards {
         Self { certificates: None, users: Users::everybody(), has_passcodes: false }
     }
 
-    /// Returns the guards for `new`. Guards whose settings are the same as in `old` are reused, even if their files are
-    /// being replaced right now.
+    /// Returns the certificate and users for `new`. Each is reused if its settings are the same as in `old`, even if its
+    /// files are being replaced right now.
     pub(super) async fn reload(&self, old: Option<&Setup>, new: &Setup, clock: &Clock) -> Result<Self> {
         // A link reads its TLS files on each connect. Check them now, so a reload cannot break a working link.
-        for tls in old.into_iter().flat_map(|old| new.new_tls(old)) {
-            TlsFiles::read(tls).await.context("cannot set up TLS for a link")?;
-        }
-        let certificates = match &new.tls {
-            same if old.is_some_and(|old| old.tls == *same) => self.certificates.clone(),
-            Some(files) => {
-                let opened = Certificates::open(files, clock.clone()).await;
-                Some(opened.context("cannot set up TLS for the listeners")?)
+        if let Some(old) = old {
+            for tls in new.new_tls(old) {
+                TlsFiles::read(tls).await.context("cannot set up TLS for a link")?;
             }
-            None => None,
+        }
+
+        let certificates = if old.is_some_and(|old| old.tls == new.tls) {
+            self.certificates.clone()
+        } else if let Some(files) = &new.tls {
+            let result = Certificates::open(files, clock.clone()).await;
+            Some(result.context("cannot set up TLS for the listeners")?)
+        } else {
+            None
         };
+
         let users = if old.is_some_and(|old| old.users == new.users) {
             self.users.clone()
         } else {
             self.users.reload(&new.users, clock).context("cannot use the `users` of the topology")?
         };
-        Ok(Self { certificates, users, has_passcodes: new.users.iter().any(|user| user.passcode.is_some()) })
+
+        let has_passcodes = new.users.iter().any(|user| user.passcode.is_some());
+        Ok(Self { certificates, users, has_passcodes })
     }
 
     /// With a `client_ca`, a client needs a certificate unless it can log in with a passcode.
     fn acceptor(&self, protocol: Protocol) -> Option<Acceptor> {
         let is_optional = self.has_passcodes && protocol.row().has_logins;
-        let client = if is_optional { ClientCertificate::Optional } else { ClientCertificate::Required };
-        Some(self.certificates.as_ref()?.acceptor(client))
+        let policy = if is_optional { ClientCertificate::Optional } else { ClientCertificate::Required };
+        Some(self.certificates.as_ref()?.acceptor(policy))
     }
 }
 
@@ -124,162 +140,203 @@ impl Sockets {
     }
 
     async fn bind_those(listen: &Listen, is_wanted: impl Fn(Protocol) -> bool) -> Result<Vec<Self>> {
-        let mut all = Vec::new();
-        for row in PROTOCOLS.iter().filter(|row| listen.has(row.protocol) && is_wanted(row.protocol)) {
-            all.push(Self::bind(listen, row.protocol).await?);
+        let mut sockets = Vec::new();
+        for protocol in PROTOCOLS.iter().map(|row| row.protocol) {
+            if listen.has(protocol) && is_wanted(protocol) {
+                sockets.push(Self::bind(listen, protocol).await?);
+            }
         }
-        Ok(all)
+        Ok(sockets)
     }
 
     async fn bind(listen: &Listen, protocol: Protocol) -> Result<Self> {
-        let tcp = |key: ListenKey| {
+        let bind_tcp = |key: ListenKey| {
             listen.at(key).map(|address| bind::tcp(key.name(), address)).collect::<Result<Vec<_>, _>>()
         };
-        let (plain, udp) = match listen.has_udp(protocol.plain()) {
-            true => {
-                let (tcp, udp) = listen.plain(protocol).map(graphite::bind).transpose()?.unzip();
-                (Vec::from_iter(tcp), udp)
+
+        let (plain, udp) = match listen.plain(protocol) {
+            Some(address) if listen.has_udp(protocol.plain()) => {
+                let (tcp, udp) = graphite::bind(address)?;
+                (vec![tcp], Some(udp))
             }
-            false => (tcp(protocol.plain())?, None),
+            _ => (bind_tcp(protocol.plain())?, None),
         };
         let unix = match &listen.unix {
             Some(path) if protocol == Protocol::Unix => Some(graphite::UnixSocket::bind(path).await?),
             _ => None,
         };
-        Ok(Self { protocol, tcp: Listeners::new(plain, tcp(protocol.tls())?), udp, unix })
+        let tls = bind_tcp(protocol.tls())?;
+
+        Ok(Self { protocol, tcp: Listeners::new(plain, tls), udp, unix })
     }
 }
 
 impl Listening {
     pub(super) fn start(
         sockets: Vec<Sockets>,
-        Backends { stomp, posts, guards, surveyor }: Backends,
+        backends: Backends,
         setup: &Setup,
         clients: &Clients,
         monitor: &Monitor,
         clock: &Clock,
     ) -> Self {
-        let mut listening = Self {
+        let Backends { stomp, posts, guards: auth, surveyor } = backends;
+        let mut servers = Self {
             servers: Vec::new(),
             stomp: watch::Sender::new(stomp),
             replaced: Vec::new(),
             posts: watch::Sender::new(posts),
             otlp_collisions: Arc::default(),
-            guards: watch::Sender::new(guards),
+            guards: watch::Sender::new(auth),
             surveyor: watch::Sender::new(surveyor),
             listen: setup.listen.clone(),
             clients: clients.clone(),
             monitor: monitor.clone(),
             clock: clock.clone(),
         };
-        sockets.into_iter().for_each(|sockets| listening.serve(sockets));
-        listening
+
+        for protocol_sockets in sockets {
+            servers.serve(protocol_sockets);
+        }
+        servers
     }
 
     /// Starts the server for a protocol. Add a match arm here for each new input.
-    fn serve(&mut self, Sockets { protocol, tcp: sockets, udp, unix }: Sockets) {
-        let guards = self.guards.subscribe();
-        let tcp = sockets.clone().accepting_with(move || guards.borrow().acceptor(protocol));
+    fn serve(&mut self, sockets: Sockets) {
+        let Sockets { protocol, tcp: listeners, udp, unix } = sockets;
+        let auth = self.guards.subscribe();
+        let tcp = listeners.clone().accepting_with(move || auth.borrow().acceptor(protocol));
+
         let clients = self.clients.clone();
         let clock = self.clock.clone();
         let intake = self.posts.borrow().intake.clone();
-        let lines = |stop| graphite::SharedState::new(intake.clone(), self.clock.clone(), &self.listen, stop);
+        let graphite_state =
+            |stop| graphite::SharedState::new(intake.clone(), self.clock.clone(), &self.listen, stop);
+
         // Allow spare connections, so that a request over the configured limit still gets a response.
-        let requests_max = |input| {
+        let connection_limit = |input| {
             let clients = self.clients.clone();
-            let spare = files::for_pages();
-            move || clients.connections_max(input) + spare
+            let spare_connections = files::for_pages();
+            move || clients.connections_max(input) + spare_connections
         };
+
         let name = format!("the listener for {}", protocol.row().title);
         let mut tasks = TaskGroup::default();
         if let Some(udp) = udp {
             tasks.start(&name, |stop| graphite::serve_udp(udp, intake.clone(), clock.clone(), stop));
         }
+
         match protocol {
             Protocol::Stomp => {
                 tasks.start(name, |stop| stomp::serve(tcp, self.stomp.subscribe(), clients, clock, stop))
             }
-            Protocol::Graphite => tasks.start(name, |stop| graphite::serve_tcp(tcp, clients, lines(stop))),
-            Protocol::Pickle => tasks.start(name, |stop| graphite::serve_pickle(tcp, clients, lines(stop))),
+            Protocol::Graphite => {
+                tasks.start(name, |stop| graphite::serve_tcp(tcp, clients, graphite_state(stop)))
+            }
+            Protocol::Pickle => {
+                tasks.start(name, |stop| graphite::serve_pickle(tcp, clients, graphite_state(stop)))
+            }
             Protocol::Unix => {
                 if let Some(unix) = unix {
-                    tasks.start(name, |stop| graphite::serve_unix(unix, clients, lines(stop)));
+                    tasks.start(name, |stop| graphite::serve_unix(unix, clients, graphite_state(stop)));
                 }
             }
             Protocol::Post => {
                 let service = post::service(self.posts.subscribe(), clients, clock);
-                tasks.start(name, |stop| http::serve(tcp, service, requests_max(Input::Post), stop));
+                tasks.start(name, |stop| http::serve(tcp, service, connection_limit(Input::Post), stop));
             }
             Protocol::RemoteWrite => {
                 let service = remote_write::service(self.posts.subscribe(), clients);
-                tasks.start(name, |stop| http::serve(tcp, service, requests_max(Input::RemoteWrite), stop));
+                tasks.start(name, |stop| {
+                    http::serve(tcp, service, connection_limit(Input::RemoteWrite), stop)
+                });
             }
             Protocol::Otlp => {
                 let service =
                     otlp::service(self.posts.subscribe(), clients, Arc::clone(&self.otlp_collisions));
                 tasks.start(name, |stop| {
-                    http::serve(tcp.with_http2(), service, requests_max(Input::Otlp), stop)
+                    http::serve(tcp.with_http2(), service, connection_limit(Input::Otlp), stop)
                 });
             }
             Protocol::Pages => {
-                let pages = http::pages(self.monitor.clone(), self.surveyor.subscribe());
-                tasks.start(name, |stop| http::serve(tcp, pages, files::for_pages, stop));
+                let router = http::pages(self.monitor.clone(), self.surveyor.subscribe());
+                tasks.start(name, |stop| http::serve(tcp, router, files::for_pages, stop));
             }
         }
+
         // The sockets that a drain closes must close with their server.
-        self.servers.push((protocol, if closes(protocol) { Listeners::default() } else { sockets }, tasks));
+        let retained_listeners = if closes(protocol) { Listeners::default() } else { listeners };
+        self.servers.push(ProtocolServer { protocol, tcp: retained_listeners, tasks });
     }
 
     pub(super) fn tasks(&mut self) -> impl Iterator<Item = &mut TaskGroup> {
-        self.servers.iter_mut().map(|(.., tasks)| tasks)
+        self.servers.iter_mut().map(|server| &mut server.tasks)
     }
 
     /// Switches all sessions to `backends`.
-    pub(super) fn publish(&mut self, Backends { stomp, posts, guards, surveyor }: Backends) {
+    pub(super) fn publish(&mut self, backends: Backends) {
         self.replaced.retain(|backend| backend.strong_count() > 0);
-        self.replaced.push(Arc::downgrade(&self.stomp.send_replace(stomp)));
-        self.posts.send_replace(posts);
-        self.guards.send_replace(guards);
-        self.surveyor.send_replace(surveyor);
+        let previous_stomp = Arc::downgrade(&self.stomp.send_replace(backends.stomp));
+        self.replaced.push(previous_stomp);
+
+        self.posts.send_replace(backends.posts);
+        self.guards.send_replace(backends.guards);
+        self.surveyor.send_replace(backends.surveyor);
     }
 
     /// Starts a drain, and waits until no session accepts metrics. `backends` must reject metrics.
     pub(super) async fn drain(&mut self, backends: Backends) -> Result<()> {
         let inputs = self.stop_inputs(|protocol| protocol != Protocol::Stomp);
         self.publish(backends);
-        let mut ending = Vec::new();
-        for (protocol, tcp, tasks) in inputs {
+
+        let mut shutdowns = Vec::new();
+        for ProtocolServer { protocol, tcp, tasks } in inputs {
+            // An HTTP input gets a new server on the same sockets, which rejects metrics.
             if !closes(protocol) {
                 self.serve(Sockets { protocol, tcp, udp: None, unix: None });
             }
-            ending.push(tasks.finish());
+            shutdowns.push(tasks.finish());
         }
+
+        // A STOMP session accepts metrics until it switches to the new backend.
         while self.replaced.iter().any(|backend| backend.strong_count() > 0) {
-            tokio::time::sleep(Duration::from_millis(10)).await;
+            tokio::time::sleep(DRAIN_POLL_INTERVAL).await;
         }
-        try_join_all(ending).await.map(drop)
+
+        try_join_all(shutdowns).await?;
+        Ok(())
     }
 
     /// Cancels a drain.
     pub(super) async fn reopen(&mut self, backends: Backends) -> Result<()> {
         self.publish(backends);
-        Sockets::bind_closed(&self.listen).await?.into_iter().for_each(|sockets| self.serve(sockets));
+
+        for sockets in Sockets::bind_closed(&self.listen).await? {
+            self.serve(sockets);
+        }
         Ok(())
     }
 
     /// Stops the servers that ingest metrics. Returns the tasks that serve the status endpoints.
     pub(super) async fn finish_inputs(&mut self) -> Result<TaskGroup> {
-        try_join_all(Vec::from_iter(
-            self.stop_inputs(|_| true).into_iter().map(|(.., tasks)| tasks.finish()),
-        ))
-        .await?;
-        Ok(self.servers.pop().map(|(.., pages)| pages).unwrap_or_default())
+        let inputs = self.stop_inputs(|_| true);
+        let shutdowns: Vec<_> = inputs.into_iter().map(|server| server.tasks.finish()).collect();
+        try_join_all(shutdowns).await?;
+
+        let status_server = self.servers.pop();
+        Ok(status_server.map(|server| server.tasks).unwrap_or_default())
     }
 
     /// Signals the selected input servers to stop, and returns them.
-    fn stop_inputs(&mut self, is_meant: impl Fn(Protocol) -> bool) -> Vec<(Protocol, Listeners, TaskGroup)> {
-        let inputs =
-            self.servers.extract_if(.., |(protocol, ..)| protocol.row().takes_metrics && is_meant(*protocol));
-        inputs.inspect(|(.., tasks)| tasks.stop()).collect()
+    fn stop_inputs(&mut self, is_selected: impl Fn(Protocol) -> bool) -> Vec<ProtocolServer> {
+        let inputs: Vec<_> = self
+            .servers
+            .extract_if(.., |server| server.protocol.row().takes_metrics && is_selected(server.protocol))
+            .collect();
+
+        for server in &inputs {
+            server.tasks.stop();
+        }
+        inputs
     }
 }

@@ -25,61 +25,74 @@ const CERTIFICATES_EVERY: Duration = Duration::from_secs(60);
 /// Waits for the thread of the spool in `dir` to exit. Closes the spool after `stop`.
 pub(super) async fn close_spool(
     spool: SpoolHandle,
-    ended: oneshot::Receiver<Result<(), SpoolError>>,
+    thread_exit: oneshot::Receiver<Result<(), SpoolError>>,
     dir: String,
     stop: CancellationToken,
 ) -> Result<()> {
-    let closing = async {
+    let close_on_stop = async {
         stop.cancelled().await;
         spool.close().await;
         pending().await
     };
+
     tokio::select! {
-        ended = ended => ended?.context(dir),
-        never = closing => never,
+        result = thread_exit => result?.context(dir),
+        never = close_on_stop => never,
     }
 }
 
 /// Runs spool maintenance and updates the forecasts until `stop`.
 pub(super) async fn tick(spool: SpoolHandle, monitor: Monitor, stop: CancellationToken) -> Result<()> {
-    let mut tick = interval(TICK);
-    tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    while stop.run_until_cancelled(tick.tick()).await.is_some() {
+    let mut ticker = interval(TICK);
+    ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
+
+    while stop.run_until_cancelled(ticker.tick()).await.is_some() {
         spool.tick().await?;
         monitor.tick().await?;
     }
+
     Ok(monitor.last_tick().await?)
 }
 
 /// Reports the fingerprint of the topology file on disk to the monitor until `stop`.
 pub(super) async fn watch_topology(monitor: Monitor, stop: CancellationToken) {
-    let (mut seen, mut found) = (None, None);
+    let mut last_file_fingerprint = None;
+    let mut topology_fingerprint = None;
+
     while stop.run_until_cancelled(sleep(TELL_EVERY)).await.is_some() {
         let Some(file) = monitor.topology_file() else { continue };
-        // A pipe cannot be read twice.
-        let metadata = fs::metadata(&file)
-            .await
-            .ok()
-            .filter(|it| it.is_file() && it.len() <= topology::FILE_SIZE_BYTES_MAX);
-        let now = metadata.as_ref().map(FileFingerprint::of);
-        if std::mem::replace(&mut seen, now) != now {
-            let text = if now.is_some() { fs::read(&file).await.ok() } else { None };
-            found = text.map(|text| topology::fingerprint(&String::from_utf8_lossy(&text)));
+
+        let file_fingerprint = match fs::metadata(&file).await {
+            // A pipe cannot be read twice.
+            Ok(metadata) if metadata.is_file() && metadata.len() <= topology::FILE_SIZE_BYTES_MAX => {
+                Some(FileFingerprint::of(&metadata))
+            }
+            _ => None,
+        };
+
+        // Read the file only when its metadata has changed.
+        if file_fingerprint != last_file_fingerprint {
+            last_file_fingerprint = file_fingerprint;
+            let contents = if file_fingerprint.is_some() { fs::read(&file).await.ok() } else { None };
+            topology_fingerprint =
+                contents.map(|bytes| topology::fingerprint(&String::from_utf8_lossy(&bytes)));
         }
-        monitor.found_in_file(found.as_deref());
+
+        monitor.found_in_file(topology_fingerprint.as_deref());
     }
 }
 
 /// Reports the node's problems to the log, to systemd and to the next hops until `stop`.
 pub(super) async fn tell_problems(monitor: Monitor, stop: CancellationToken) {
-    let mut line = systemd::StatusLine::default();
-    let mut tick = interval(TELL_EVERY);
-    tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    while stop.run_until_cancelled(tick.tick()).await.is_some() {
+    let mut status_line = systemd::StatusLine::default();
+    let mut ticker = interval(TELL_EVERY);
+    ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
+
+    while stop.run_until_cancelled(ticker.tick()).await.is_some() {
         // The status endpoints report this error on every request.
         let Ok(status) = monitor.status(ReadConsistency::Recent).await else { continue };
         monitor.tell_problems(&status);
-        line.show(&status);
+        status_line.show(&status);
     }
 }
 
@@ -87,10 +100,12 @@ pub(super) async fn tell_problems(monitor: Monitor, stop: CancellationToken) {
 pub(super) async fn watch_next_hop_certificates(monitor: Monitor, clock: Clock) {
     loop {
         sleep(CERTIFICATES_EVERY).await;
-        let mut endpoints = Vec::from_iter(monitor.watched().tls_endpoints().cloned());
+
+        let mut endpoints: Vec<_> = monitor.watched().tls_endpoints().cloned().collect();
         // A link appears once for each of its queues.
-        endpoints.sort_by_cached_key(|it| it.endpoint.to_string());
+        endpoints.sort_by_cached_key(|tls_endpoint| tls_endpoint.endpoint.to_string());
         endpoints.dedup();
+
         for endpoint in endpoints {
             endpoint.refresh(clock.now()).await;
         }

@@ -29,23 +29,30 @@ impl Reloads {
     /// Reloads `topology` on each SIGHUP. Signals that arrive during a reload are coalesced. `fingerprint` identifies
     /// the initial topology.
     pub(crate) fn on_hangup(topology: &Path, fingerprint: String) -> io::Result<Self> {
-        Ok(Self { on_hangup: Some((topology.to_owned(), signal(SignalKind::hangup())?)), fingerprint })
+        let hangup = signal(SignalKind::hangup())?;
+        Ok(Self { on_hangup: Some((topology.to_owned(), hangup)), fingerprint })
     }
 
     /// Reports to `monitor` that the node is running the most recently loaded topology.
     pub(super) fn show_in(&self, monitor: &Monitor) {
-        self.on_hangup.iter().for_each(|(file, _)| monitor.loaded(file.clone(), self.fingerprint.clone()));
+        if let Some((file, _)) = &self.on_hangup {
+            monitor.loaded(file.clone(), self.fingerprint.clone());
+        }
     }
 
     /// Waits for the next signal. Returns the file path, and the mesh or the validation errors. Cancel-safe.
     pub(super) async fn next(&mut self) -> (PathBuf, Result<Mesh, String>) {
-        let Some((topology, hangup)) = &mut self.on_hangup else { return pending().await };
+        let Some((file, hangup)) = &mut self.on_hangup else { return pending().await };
         hangup.recv().await;
-        let loaded = Topology::load_with_fingerprint(topology).map(|(mesh, fingerprint)| {
-            self.fingerprint = fingerprint;
-            mesh
-        });
-        (topology.clone(), loaded.map_err(|faults| faults.to_string()))
+
+        let result = match Topology::load_with_fingerprint(file) {
+            Ok((mesh, fingerprint)) => {
+                self.fingerprint = fingerprint;
+                Ok(mesh)
+            }
+            Err(errors) => Err(errors.to_string()),
+        };
+        (file.clone(), result)
     }
 }
 
@@ -55,6 +62,7 @@ pub(super) type Outcome = Result<Vec<&'static str>, String>;
 /// Logs and returns the reason if `file` was not fully applied.
 pub(super) fn report(outcome: Outcome, file: PathBuf, since_ms: Wall) -> Option<StaleTopology> {
     let stale = StaleTopology { file, since_ms, ..StaleTopology::default() };
+
     match outcome {
         Ok(keys) if keys.is_empty() => None,
         Ok(keys) => {
@@ -64,10 +72,14 @@ pub(super) fn report(outcome: Outcome, file: PathBuf, since_ms: Wall) -> Option<
             );
             Some(StaleTopology { after_restart: keys.into_iter().map(str::to_owned).collect(), ..stale })
         }
-        Err(faults) => {
-            faults.lines().for_each(|fault| tracing::error!("{fault}"));
+        Err(errors) => {
+            for error in errors.lines() {
+                tracing::error!("{error}");
+            }
             tracing::error!("the new topology was rejected; the old one stays in use");
-            Some(StaleTopology { fault: Some(faults.lines().next().unwrap_or_default().to_owned()), ..stale })
+
+            let first_error = errors.lines().next().unwrap_or_default();
+            Some(StaleTopology { fault: Some(first_error.to_owned()), ..stale })
         }
     }
 }

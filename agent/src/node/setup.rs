@@ -106,6 +106,11 @@ impl Job {
         }
     }
 
+    /// Whether it fetches metrics into the agent's spool.
+    fn is_input(&self) -> bool {
+        matches!(self, Self::Collect { .. } | Self::Poll(_))
+    }
+
     /// The TLS settings for connecting to its next hop.
     fn tls(&self) -> Option<&TlsClient> {
         match self {
@@ -119,9 +124,9 @@ impl Job {
     /// The names of the backlogs in the spool that it drains.
     pub(super) fn backlogs(&self) -> Vec<&str> {
         match self {
-            Self::Forward { backlogs, .. } => backlogs.iter().map(|(name, _)| &**name).collect(),
+            Self::Forward { backlogs, .. } => backlogs.iter().map(|(name, _)| name.as_str()).collect(),
             Self::Serve { backlog, .. } => vec![backlog],
-            Self::Consume(consumer) => Vec::from_iter(consume::backlog(consumer)),
+            Self::Consume(consumer) => consume::backlog(consumer).into_iter().collect(),
             _ => Vec::new(),
         }
     }
@@ -133,6 +138,7 @@ impl Setup {
         let agent = mesh.agent(name)?;
         let mesh = mesh.view(name);
         let backlogs = Backlogs::of(&mesh, agent);
+
         Ok(Self {
             node: monitor::Node {
                 mesh: mesh.name.clone(),
@@ -172,7 +178,8 @@ impl Setup {
         let mesh = mesh.view(name);
         let unit = format!("packetboat-consumer@{name}");
         let identity = consumer.broker.tls.as_ref().and_then(|tls| tls.identity.clone());
-        let certificates = Job::Certificates(consumer.tls.clone(), Vec::from_iter(identity));
+        let certificate_job = Job::Certificates(consumer.tls.clone(), identity.into_iter().collect());
+
         // Move out the settings that the job does not need, so that changing them does not restart it.
         Ok(Self {
             node: monitor::Node {
@@ -197,7 +204,7 @@ impl Setup {
             watermarks: Arc::new(plan_of_watermarks(&mesh, name, vec![consume::outlet(&consumer)])),
             spool: consume::spool(&consumer, dir),
             replays: ReplayPlan::of_consumer(&mesh, &consumer),
-            jobs: vec![Job::Consume(Consumer { host: None, ..consumer }), certificates],
+            jobs: vec![Job::Consume(Consumer { host: None, ..consumer }), certificate_job],
             mesh,
         })
     }
@@ -206,9 +213,14 @@ impl Setup {
         self.node.kind == NodeKind::Agent
     }
 
+    /// The roster entry of this node.
+    fn own_member(&self) -> Option<&Member> {
+        self.mesh.roster.members.iter().find(|member| member.name == self.node.name)
+    }
+
     /// The `host` of the node in its topology.
     pub(super) fn host(&self) -> Option<&str> {
-        self.mesh.roster.members.iter().find(|member| member.name == self.node.name)?.host.as_deref()
+        self.own_member()?.host.as_deref()
     }
 
     /// The distinct `graphite_web` settings of all links.
@@ -220,8 +232,9 @@ impl Setup {
                 Job::Consume(consumer) => Some(&consumer.database),
                 _ => None,
             };
-            if let Some(web) =
-                database.and_then(Database::graphite).and_then(|graphite| graphite.web.as_deref())
+            let Some(graphite) = database.and_then(Database::graphite) else { continue };
+
+            if let Some(web) = graphite.web.as_deref()
                 && !webs.contains(web)
             {
                 webs.push(web.clone());
@@ -232,8 +245,7 @@ impl Setup {
 
     /// The settings for querying competing consumers.
     pub(super) fn asking(&self) -> Asking {
-        let own = self.mesh.roster.members.iter().find(|member| member.name == self.node.name);
-        Asking { machine: own.and_then(Member::machine), tls: self.client_tls.clone() }
+        Asking { machine: self.own_member().and_then(Member::machine), tls: self.client_tls.clone() }
     }
 
     /// The setup of the same node in another `mesh`.
@@ -248,16 +260,14 @@ impl Setup {
 
     /// The jobs to run. A drain stops the jobs that ingest metrics.
     pub(super) fn jobs(&self, is_draining: bool) -> impl Iterator<Item = &Job> {
-        self.jobs
-            .iter()
-            .filter(move |job| !(is_draining && matches!(job, Job::Collect { .. } | Job::Poll(_))))
+        self.jobs.iter().filter(move |job| !(is_draining && job.is_input()))
     }
 
     /// The names of the links that an operator can pause.
     pub(super) fn link_names(&self) -> Vec<&str> {
         let names = self.jobs.iter().filter_map(|job| match job {
-            Job::Forward { link, .. } => Some(&*link.name),
-            Job::Collect { from, .. } => Some(&*from.name),
+            Job::Forward { link, .. } => Some(link.name.as_str()),
+            Job::Collect { from, .. } => Some(from.name.as_str()),
             _ => None,
         });
         names.collect()
@@ -271,19 +281,22 @@ impl Setup {
 
     /// Keeps the `old` values of the settings that require a restart. Returns the keys that differ.
     pub(super) fn keep_until_restart(&mut self, old: &Self) -> Vec<&'static str> {
-        let mut differ = Vec::new();
+        let mut changed_keys = Vec::new();
+
         if self.listen != old.listen {
-            differ.push("listen");
+            changed_keys.push("listen");
             if self.users != old.users || self.tls != old.tls {
-                differ.push("users and tls");
+                changed_keys.push("users and tls");
             }
             self.keep_listeners(old);
         }
+
         if self.spool.dir != old.spool.dir {
-            differ.push("spool.dir");
+            changed_keys.push("spool.dir");
             self.spool.dir.clone_from(&old.spool.dir);
         }
-        differ
+
+        changed_keys
     }
 
     /// Keeps the listeners of `old` along with their users and TLS settings, because the new topology might leave the
@@ -293,44 +306,60 @@ impl Setup {
         self.files = old.files;
         self.users.clone_from(&old.users);
         self.tls.clone_from(&old.tls);
-        self.jobs.iter_mut().for_each(|job| match job {
-            Job::Certificates(tls, _) => tls.clone_from(&old.tls),
-            Job::Users(users) => users.clone_from(&old.users),
-            _ => {}
-        });
+
+        for job in &mut self.jobs {
+            match job {
+                Job::Certificates(tls, _) => tls.clone_from(&old.tls),
+                Job::Users(users) => users.clone_from(&old.users),
+                _ => {}
+            }
+        }
+
         // The node's own entry decides whether `/mesh.json` exposes data that other nodes protect.
         let name = &self.node.name;
-        let before = old.mesh.roster.members.iter().find(|member| member.name == *name);
-        let now = self.mesh.roster.members.iter_mut().find(|member| member.name == *name);
-        if let Some((now, before)) = now.zip(before) {
-            now.http = before.http;
-            now.https = before.https;
-            now.wants_certificate = before.wants_certificate;
+        let old_member = old.mesh.roster.members.iter().find(|member| member.name == *name);
+        let new_member = self.mesh.roster.members.iter_mut().find(|member| member.name == *name);
+        if let (Some(new_member), Some(old_member)) = (new_member, old_member) {
+            new_member.http = old_member.http;
+            new_member.https = old_member.https;
+            new_member.wants_certificate = old_member.wants_certificate;
         }
     }
 
     /// The backlogs that expect acknowledgements from a broker queue that `next` no longer sends to.
     pub(super) fn leaving_their_queue(&self, next: &Self) -> Vec<&str> {
-        let stays = |queue| next.spool.links.iter().any(|it| it.broker_queue == queue);
-        self.spool
-            .links
-            .iter()
-            .filter(|it| it.awaits_acks && !stays(it.broker_queue.clone()))
-            .map(|it| &*it.name)
-            .collect()
+        let mut backlogs = Vec::new();
+        for link in self.spool.links.iter().filter(|link| link.awaits_acks) {
+            let is_queue_in_use =
+                next.spool.links.iter().any(|next_link| next_link.broker_queue == link.broker_queue);
+            if !is_queue_in_use {
+                backlogs.push(link.name.as_str());
+            }
+        }
+        backlogs
     }
 
     /// Summarizes the changes from `old`.
     pub(super) fn differences(&self, old: &Self) -> Vec<String> {
-        let named = |setup: &'_ Self| Vec::from_iter(setup.jobs.iter().map(Job::name));
-        let (before, now) = (named(old), named(self));
+        let old_names: Vec<_> = old.jobs.iter().map(Job::name).collect();
+        let new_names: Vec<_> = self.jobs.iter().map(Job::name).collect();
+
         let mut differences = Vec::new();
-        for (name, _) in before.iter().zip(&old.jobs).filter(|(_, job)| !self.jobs.contains(job)) {
-            differences.push(format!("{name} {}", if now.contains(name) { "changed" } else { "removed" }));
+        for (name, job) in old_names.iter().zip(&old.jobs) {
+            if !self.jobs.contains(job) {
+                let change = if new_names.contains(name) { "changed" } else { "removed" };
+                differences.push(format!("{name} {change}"));
+            }
         }
-        differences
-            .extend(now.iter().filter(|name| !before.contains(name)).map(|name| format!("{name} added")));
-        let spool = |it: &Self| (it.spool.max_size_bytes, it.spool.when_full, it.commit_interval);
+        for name in &new_names {
+            if !old_names.contains(name) {
+                differences.push(format!("{name} added"));
+            }
+        }
+
+        let has_spool_changed = self.spool.max_size_bytes != old.spool.max_size_bytes
+            || self.spool.when_full != old.spool.when_full
+            || self.commit_interval != old.commit_interval;
         let keys = [
             ("mesh", self.mesh.name != old.mesh.name),
             ("queues", self.mesh.queues != old.mesh.queues),
@@ -338,27 +367,36 @@ impl Setup {
             ("expected senders", self.expected_senders != old.expected_senders),
             ("rules", self.rules != old.rules),
             ("OTLP settings", self.otlp != old.otlp),
-            ("spool", spool(self) != spool(old)),
+            ("spool", has_spool_changed),
         ];
-        differences.extend(keys.iter().filter(|(_, differs)| *differs).map(|(key, _)| (*key).to_owned()));
+        for (key, has_changed) in keys {
+            if has_changed {
+                differences.push(key.to_owned());
+            }
+        }
+
         differences
     }
 }
 
 fn jobs(mesh: &MeshView, agent: &Agent, backlogs: &Backlogs) -> Vec<Job> {
     // A link inherits `when_full`, but only the spool uses it. Normalize it, so a change does not restart the job.
-    let forward = |link: &Link| Job::Forward {
+    let forward_job = |link: &Link| Job::Forward {
         link: Link { when_full: WhenFull::Refuse, ..link.clone() },
         backlogs: Vec::new(),
         acknowledged: Vec::new(),
     };
-    let mut jobs: Vec<Job> = agent.forward.iter().map(forward).collect();
+    let mut jobs: Vec<Job> = agent.forward.iter().map(forward_job).collect();
+
+    // At this point, the index of a link is also the index of its job.
     for backlog in &backlogs.all {
         let name = backlog.link.name.clone();
         match &backlog.drained_by {
             DrainedBy::Link { link, destination } => {
                 if let Job::Forward { backlogs, acknowledged, .. } = &mut jobs[*link] {
-                    acknowledged.extend(backlog.link.awaits_acks.then(|| name.clone()));
+                    if backlog.link.awaits_acks {
+                        acknowledged.push(name.clone());
+                    }
                     backlogs.push((name, destination.clone()));
                 }
             }
@@ -367,13 +405,17 @@ fn jobs(mesh: &MeshView, agent: &Agent, backlogs: &Backlogs) -> Vec<Job> {
             }
         }
     }
+
     jobs.extend(ack_receivers(&jobs));
     for from in &agent.collect {
         let origins = mesh.collected.get(&from.from).cloned().unwrap_or_default();
         jobs.push(Job::Collect { from: from.clone(), origins });
     }
     jobs.extend(agent.poll.iter().cloned().map(Job::Poll));
-    jobs.extend(mesh.self_metrics.then_some(Job::SelfMetrics));
+    if mesh.self_metrics {
+        jobs.push(Job::SelfMetrics);
+    }
+
     let identities = jobs.iter().filter_map(|job| job.tls()?.identity.clone()).collect();
     jobs.push(Job::Certificates(agent.tls.clone(), identities));
     jobs.push(Job::Users(agent.users.clone()));
@@ -384,21 +426,22 @@ fn jobs(mesh: &MeshView, agent: &Agent, backlogs: &Backlogs) -> Vec<Job> {
 fn ack_receivers(jobs: &[Job]) -> Vec<Job> {
     let mut brokers = BTreeMap::new();
     for job in jobs {
-        if let Job::Forward {
-            link: Link { to, upstream: Upstream::Stomp(upstream), .. }, acknowledged, ..
-        } = job
+        if let Job::Forward { link, acknowledged, .. } = job
+            && let Upstream::Stomp(upstream) = &link.upstream
             && !acknowledged.is_empty()
         {
-            brokers.entry(to.concat()).or_insert_with(|| upstream.clone());
+            brokers.entry(link.to.concat()).or_insert_with(|| upstream.clone());
         }
     }
+
     brokers.into_iter().map(|(broker, upstream)| Job::ReceiveAcks { broker, upstream }).collect()
 }
 
 /// The watermark plan for a `node` that is not an origin.
 fn plan_of_watermarks(mesh: &MeshView, node: &str, outlets: Vec<Outlet>) -> Plan {
     let members = &mesh.roster.members;
-    let competitors = BTreeSet::from_iter(mesh.feeds.iter().flat_map(|feed| &feed.competitors));
+    let competitors: BTreeSet<_> = mesh.feeds.iter().flat_map(|feed| &feed.competitors).collect();
+
     let mut plan = Plan {
         mesh: mesh.name.clone(),
         node: node.to_owned(),
@@ -409,19 +452,26 @@ fn plan_of_watermarks(mesh: &MeshView, node: &str, outlets: Vec<Outlet>) -> Plan
         competitors: members.iter().filter(|member| competitors.contains(&member.name)).cloned().collect(),
         ..Plan::default()
     };
-    for (database, origins) in
-        members.iter().filter(|member| member.name == node).flat_map(|own| &own.written)
-    {
-        let written =
-            Vec::from_iter(members.iter().filter_map(|member| Some((member, member.written.get(database)?))));
+
+    // For each origin that this node writes to a database, count all nodes that write it there.
+    let Some(own_member) = members.iter().find(|member| member.name == node) else { return plan };
+    for (database, origins) in &own_member.written {
+        let writers: Vec<_> = members.iter().filter(|member| member.written.contains_key(database)).collect();
+
         for origin in origins {
-            let writers = written.iter().filter(|(_, origins)| origins.contains(origin));
-            let groups = Vec::from_iter(writers.map(|(member, _)| &member.consumer_group));
+            let writer_groups: Vec<_> = writers
+                .iter()
+                .filter(|writer| writer.written[database].contains(origin))
+                .map(|writer| &writer.consumer_group)
+                .collect();
+            let is_one_group =
+                writer_groups.iter().all(|group| group.is_some() && *group == writer_groups[0]);
+
             let key = (database.clone(), origin.clone());
-            if groups.iter().all(|group| group.is_some() && *group == groups[0]) {
+            if is_one_group {
                 plan.written_by_one_group.insert(key.clone());
             }
-            plan.writers.insert(key, groups.len());
+            plan.writers.insert(key, writer_groups.len());
         }
     }
     plan
@@ -456,10 +506,13 @@ mod tests {
         let old = agent("users: { x: { passcode_hash_file: /x } }, listen: { stomp: 0.0.0.0:1 }");
         let mut new = agent("open: true, listen: { stomp: 0.0.0.0:2 }");
         assert_eq!(new.keep_until_restart(&old), ["listen", "users and tls"]);
-        assert_eq!((&new.listen, &new.users, &new.jobs), (&old.listen, &old.users, &old.jobs));
+        assert_eq!(new.listen, old.listen);
+        assert_eq!(new.users, old.users);
+        assert_eq!(new.jobs, old.jobs);
+
         let mut new = agent("listen: { stomp: 0.0.0.0:1 }, open: true");
         assert!(new.keep_until_restart(&old).is_empty());
-        assert!(new.users.is_empty(), "the same listeners get the new guards");
+        assert!(new.users.is_empty(), "the same listeners get the new users");
     }
 
     /// Otherwise `/mesh.json` would treat the public port as loopback-only.
@@ -467,6 +520,7 @@ mod tests {
     fn the_roster_has_the_listeners_that_stay() {
         let old = agent("open: true, listen: { stomp: 127.0.0.1:2, http: 0.0.0.0:1 }");
         let mut new = agent("listen: { stomp: 127.0.0.1:2, http: 127.0.0.1:1 }");
+
         assert_eq!(new.keep_until_restart(&old), ["listen"]);
         assert_eq!(new.mesh.roster, old.mesh.roster);
     }
@@ -478,6 +532,7 @@ mod tests {
             "forward: [{ to: eu, max_rate: 5/s }, { name: h, to: 'graphite://g', match: 'a.**' }], \
              limits: { connections: 5 }, spool: { max_size: 1GiB }",
         );
+
         let expected = ["link eu changed", "link g removed", "link h added", "limits", "spool"];
         assert_eq!(new.differences(&old), expected);
         assert!(old.differences(&old).is_empty());

@@ -14,9 +14,12 @@ pub(crate) fn ready() {
 
 /// Reports that a reload has started.
 pub(crate) fn reloading() {
+    let mut states = vec![NotifyState::Reloading];
     // Newer systemd versions also require the monotonic timestamp.
-    let now = NotifyState::monotonic_usec_now().ok();
-    tell(&[NotifyState::Reloading].into_iter().chain(now).collect::<Vec<_>>());
+    if let Ok(timestamp) = NotifyState::monotonic_usec_now() {
+        states.push(timestamp);
+    }
+    tell(&states);
 }
 
 /// Reports that the node is shutting down.
@@ -41,14 +44,12 @@ impl StatusLine {
 
 /// The most severe problem, or the number of queued and unacknowledged metrics if there are no problems.
 fn status_line(status: &Status) -> String {
-    match status.problems.first() {
-        Some(worst) => format!("{}: {}", worst.subject, worst.text),
-        None => {
-            let waiting = u64::try_from(status.spool.waiting_lines() + status.spool.unacknowledged_lines())
-                .unwrap_or(0);
-            format!("no problems; {} metrics waiting", grouped(waiting))
-        }
+    if let Some(worst_problem) = status.problems.first() {
+        return format!("{}: {}", worst_problem.subject, worst_problem.text);
     }
+
+    let undelivered_lines = status.spool.waiting_lines() + status.spool.unacknowledged_lines();
+    format!("no problems; {} metrics waiting", grouped(u64::try_from(undelivered_lines).unwrap_or(0)))
 }
 
 fn tell(state: &[NotifyState<'_>]) {
@@ -70,6 +71,7 @@ mod tests {
         let links = vec![LinkReport { backlog, ..LinkReport::default() }];
         let mut status = Status { spool: Report { links, ..Report::default() }, ..Status::default() };
         assert_eq!(status_line(&status), "no problems; 3,100,000 metrics waiting");
+
         status.problems.push(Problem {
             severity: Severity::Critical,
             subject: "link eu".into(),

@@ -23,14 +23,21 @@ impl TaskGroup {
         self.try_start(name, |stop| work(stop).map(Ok));
     }
 
+    /// Starts a task that needs no cleanup: `work` is dropped when the group stops.
+    pub(crate) fn spawn_cancellable(&mut self, name: impl Into<String>, work: impl Future + Send + 'static) {
+        self.start(name, |stop| async move {
+            stop.run_until_cancelled(work).await;
+        });
+    }
+
     /// Starts a fallible task. `work` receives the cancellation token.
     pub(crate) fn try_start<F>(&mut self, name: impl Into<String>, work: impl FnOnce(CancellationToken) -> F)
     where
         F: Future<Output = Result<()>> + Send + 'static,
     {
         let name = name.into();
-        let work = work(self.stop.clone());
-        self.tasks.spawn(async move { (name, work.await) });
+        let task = work(self.stop.clone());
+        self.tasks.spawn(async move { (name, task.await) });
     }
 
     /// Signals the tasks to stop.
@@ -51,9 +58,10 @@ impl TaskGroup {
     /// Signals the tasks to stop, and waits until they have exited.
     pub(crate) async fn finish(mut self) -> Result<()> {
         self.stop();
-        while let Some(ended) = self.tasks.join_next().await {
-            let (name, done) = ended.context("a task panicked")?;
-            done.with_context(|| format!("{name} failed while stopping"))?;
+
+        while let Some(exit) = self.tasks.join_next().await {
+            let (name, result) = exit.context("a task panicked")?;
+            result.with_context(|| format!("{name} failed while stopping"))?;
         }
         Ok(())
     }
@@ -61,6 +69,7 @@ impl TaskGroup {
 
 /// Waits until a task in any group exits early, and returns an error that names it. Cancel-safe.
 pub(crate) async fn first_end(groups: impl IntoIterator<Item = &mut TaskGroup>) -> anyhow::Error {
-    let (error, ..) = select_all(groups.into_iter().map(|group| Box::pin(group.first_end()))).await;
+    let exits = groups.into_iter().map(|group| Box::pin(group.first_end()));
+    let (error, ..) = select_all(exits).await;
     error
 }

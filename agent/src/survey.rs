@@ -1,7 +1,7 @@
 //! Surveys a whole mesh for `packetboat status -t` and the `/mesh` page. Both query and rate nodes with the same code:
 //!
 //! ```text
-//! Roster --asker, fetch, rabbitmq--> Seen --overview--> Overview, worst first
+//! roster --> query nodes and brokers --> survey results --> rate --> overview, worst first
 //! ```
 //!
 //! A node only surveys its mesh when a browser requests it. All browsers share one survey, which is bounded in time,
@@ -18,6 +18,7 @@ pub(crate) mod seen;
 mod tests;
 
 use std::fmt::Display;
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -73,14 +74,22 @@ struct Latest {
 }
 
 impl SurveyHistory {
-    /// Creates the surveyor for the node `own`, with its TLS client settings.
-    pub(crate) fn surveyor(&self, mesh: &MeshView, own: &str, tls: &TlsClient, clock: &Clock) -> Surveyor {
-        let member = mesh.roster.members.iter().find(|member| member.name == own);
+    /// Creates the surveyor for the node `node_name`, with its TLS client settings.
+    pub(crate) fn surveyor(
+        &self,
+        mesh: &MeshView,
+        node_name: &str,
+        tls: &TlsClient,
+        clock: &Clock,
+    ) -> Surveyor {
+        let member = mesh.roster.members.iter().find(|member| member.name == node_name);
+
         // A node with unauthenticated endpoints must not expose data that other nodes protect with mTLS.
-        let identity = tls.identity.clone().filter(|_| !member.is_some_and(has_open_pages));
+        let identity = if member.is_some_and(has_open_pages) { None } else { tls.identity.clone() };
+
         Surveyor {
             mesh: mesh.name.clone(),
-            own: own.to_owned(),
+            own: node_name.to_owned(),
             roster: mesh.roster.clone(),
             place: Place::Node {
                 machine: member.and_then(Member::machine),
@@ -96,54 +105,69 @@ impl SurveyHistory {
 
 /// Whether other hosts can read the endpoints of `member` without a client certificate.
 fn has_open_pages(member: &Member) -> bool {
-    let unguarded = [member.http, member.https.filter(|_| !member.wants_certificate)];
-    unguarded.iter().flatten().any(|listener| !listener.ip().to_canonical().is_loopback())
+    let is_public = |listener: SocketAddr| !listener.ip().to_canonical().is_loopback();
+    let has_open_http = member.http.is_some_and(is_public);
+    let has_open_https = member.https.is_some_and(is_public) && !member.wants_certificate;
+    has_open_http || has_open_https
 }
 
 impl Surveyor {
-    /// The state of the mesh, as JSON. `own` gives the status of this node, if a new survey needs it. Cancel-safe.
+    /// The state of the mesh, as JSON. `own_status` is only awaited if a new survey needs it. Cancel-safe.
     pub(crate) async fn page(
         &self,
-        own: impl Future<Output = Result<Status, impl Display>>,
+        own_status: impl Future<Output = Result<Status, impl Display>>,
     ) -> serde_json::Result<Bytes> {
-        let mut latest = self.latest.lock().await;
-        if let Some((page, _)) = latest.page.as_ref().filter(|(_, ended)| ended.elapsed() < SHARED_FOR) {
-            return Ok(page.clone());
+        let mut cache = self.latest.lock().await;
+        if let Some((body, completed_at)) = &cache.page
+            && completed_at.elapsed() < SHARED_FOR
+        {
+            return Ok(body.clone());
         }
-        if let Some(begun) = latest.begun {
-            sleep_until(begun + SHARED_FOR).await;
+
+        // A cancelled survey leaves no response, but still counts against the rate limit.
+        if let Some(started_at) = cache.begun {
+            sleep_until(started_at + SHARED_FOR).await;
         }
-        *latest = Latest { begun: Some(Instant::now()), page: None };
-        let mut overview = self.survey(own).await;
+        *cache = Latest { begun: Some(Instant::now()), page: None };
+
+        let mut overview = self.survey(own_status).await;
         overview.seen_from = Some(self.own.clone());
         overview.problems.truncate(PROBLEMS_MAX);
-        let page = Bytes::from(serde_json::to_vec(&overview)?);
-        latest.page = Some((page.clone(), Instant::now()));
-        Ok(page)
+
+        let body = Bytes::from(serde_json::to_vec(&overview)?);
+        cache.page = Some((body.clone(), Instant::now()));
+        Ok(body)
     }
 
-    async fn survey(&self, own: impl Future<Output = Result<Status, impl Display>>) -> Overview {
+    async fn survey(&self, own_status: impl Future<Output = Result<Status, impl Display>>) -> Overview {
         // Each survey reloads the certificates.
-        let fetcher = Fetcher::new(PATIENCE, TlsOnce::new(self.tls.clone()));
-        let fetcher = fetcher.with_large_pages(LARGE_PAGES_AT_ONCE, PAGE_BYTES_MAX);
-        let asker = Asker::new(&self.mesh, self.place.clone(), fetcher);
-        let asker = asker.with_files(files::for_pages(), &self.roster.members).at_most(NODES_AT_ONCE);
-        let mut others: Vec<_> =
+        let fetcher = Fetcher::new(PATIENCE, TlsOnce::new(self.tls.clone()))
+            .with_large_pages(LARGE_PAGES_AT_ONCE, PAGE_BYTES_MAX);
+        let client = Asker::new(&self.mesh, self.place.clone(), fetcher)
+            .with_files(files::for_pages(), &self.roster.members)
+            .at_most(NODES_AT_ONCE);
+
+        let mut other_members: Vec<_> =
             self.roster.members.iter().filter(|member| member.name != self.own).collect();
-        self.history.order(&mut others);
-        let mut seen = Seen::new(&self.roster);
-        let own = async {
-            let failed = |cause, text| NoAnswer { cause, text };
-            match timeout(PATIENCE.work, own).await {
-                Ok(status) => status.map_err(|error| failed(Cause::Wrong, error.to_string())),
-                Err(_) => Err(failed(Cause::Hangs, "its spool is not responding".to_owned())),
+        self.history.order(&mut other_members);
+        let mut results = Seen::new(&self.roster);
+
+        let query_self = async {
+            match timeout(PATIENCE.work, own_status).await {
+                Ok(Ok(status)) => Ok(status),
+                Ok(Err(error)) => Err(NoAnswer::new(Cause::Wrong, error.to_string())),
+                Err(_) => Err(NoAnswer::new(Cause::Hangs, "its spool is not responding")),
             }
         };
-        let (own, _) = tokio::join!(own, timeout(SURVEY_TIME, seen.ask(&asker, others, drop)));
-        seen.excuse_other_machines(&asker);
-        seen.note(&self.own, own.as_ref());
+        let query_others = timeout(SURVEY_TIME, results.ask(&client, other_members, drop));
+        let (own_result, _) = tokio::join!(query_self, query_others);
+
+        // A query that timed out has not reached this step itself.
+        results.excuse_other_machines(&client);
+        results.note(&self.own, own_result.as_ref());
+
         let now = self.clock.now();
-        self.history.compare(&mut seen, now);
-        Overview::of(&self.mesh, seen, now)
+        self.history.compare(&mut results, now);
+        Overview::of(&self.mesh, results, now)
     }
 }

@@ -63,41 +63,45 @@ impl Asker {
         Self { mesh: mesh.to_owned(), place, fetcher, at_once: 1 }
     }
 
-    /// Sets the concurrency so that querying `members` uses at most `files` file descriptors.
-    pub(crate) fn with_files(self, files: usize, members: &[Member]) -> Self {
-        let has_tls =
-            members.iter().any(|member| self.address(member).is_ok_and(|it| it.url.starts_with("https")));
-        let each = if has_tls { FILES_PER_NODE_WITH_TLS } else { FILES_PER_NODE };
-        Self { at_once: (files / each).max(1), ..self }
+    /// Sets the concurrency so that querying `members` uses at most `max_files` file descriptors.
+    pub(crate) fn with_files(self, max_files: usize, members: &[Member]) -> Self {
+        let has_tls = members
+            .iter()
+            .any(|member| self.address(member).is_ok_and(|address| address.url.starts_with("https")));
+        let files_per_node = if has_tls { FILES_PER_NODE_WITH_TLS } else { FILES_PER_NODE };
+        Self { at_once: (max_files / files_per_node).max(1), ..self }
     }
 
-    /// Caps the concurrency at `nodes`.
-    pub(crate) fn at_most(self, nodes: usize) -> Self {
-        Self { at_once: self.at_once.min(nodes), ..self }
+    /// Caps the concurrency at `max_nodes`.
+    pub(crate) fn at_most(self, max_nodes: usize) -> Self {
+        Self { at_once: self.at_once.min(max_nodes), ..self }
     }
 
     pub(super) fn patience(&self) -> Patience {
         self.fetcher.patience()
     }
 
-    /// Queries the endpoint `page` on `members`, in order, and passes each response to `take` as it arrives.
+    /// Queries the endpoint `endpoint` on `members`, in order, and passes each response to `on_response` as it arrives.
     pub(crate) async fn ask_all<T: DeserializeOwned>(
         &self,
         members: Vec<&Member>,
-        page: &str,
-        mut take: impl FnMut(&Member, Result<T, NoAnswer>),
+        endpoint: &str,
+        mut on_response: impl FnMut(&Member, Result<T, NoAnswer>),
     ) {
-        let (mut waiting, mut asking) = (members.into_iter(), FuturesUnordered::new());
+        let mut remaining_members = members.into_iter();
+        let mut queries = FuturesUnordered::new();
+
         loop {
-            let may_begin = asking.len() < self.at_once && waiting.len() > 0;
+            let can_start_query = queries.len() < self.at_once && remaining_members.len() > 0;
+
             // Read pending responses before starting the next request, so that no node times out just because this task
             // is busy.
             tokio::select! {
                 biased;
-                Some((member, answer)) = asking.next() => take(member, answer),
-                () = tokio::task::yield_now(), if may_begin => {
-                    if let Some(member) = waiting.next() {
-                        asking.push(async move { (member, self.ask(member, page).await) });
+                Some((member, response)) = queries.next() => on_response(member, response),
+                () = tokio::task::yield_now(), if can_start_query => {
+                    if let Some(member) = remaining_members.next() {
+                        queries.push(async move { (member, self.ask(member, endpoint).await) });
                     }
                 }
                 else => return,
@@ -105,32 +109,39 @@ impl Asker {
         }
     }
 
-    async fn ask<T: DeserializeOwned>(&self, member: &Member, page: &str) -> Result<T, NoAnswer> {
-        let (Address { url, .. }, name) = (self.address(member)?, &member.name);
-        let page = self.fetcher.page(&url, page).await.map_err(|why| self.advised(member, why))?;
-        let wrong = |text| NoAnswer { cause: Cause::Wrong, text };
-        let not_ours = |error| wrong(format!("{url} did not return a packetboat response: {error}"));
-        let found: Identity = serde_json::from_str(&page).map_err(not_ours)?;
-        if (&found.mesh, &found.name) != (&self.mesh, name) {
+    /// Queries `endpoint` on `member`, and checks that the response comes from that node.
+    async fn ask<T: DeserializeOwned>(&self, member: &Member, endpoint: &str) -> Result<T, NoAnswer> {
+        let name = &member.name;
+        let url = self.address(member)?.url;
+        let body = self.fetcher.page(&url, endpoint).await.map_err(|error| self.advised(member, error))?;
+
+        let parse_error = |error| {
+            NoAnswer::new(Cause::Wrong, format!("{url} did not return a packetboat response: {error}"))
+        };
+        let identity: Identity = serde_json::from_str(&body).map_err(parse_error)?;
+        if identity.mesh != self.mesh || identity.name != *name {
             let advice = match self.place {
                 Place::Command { .. } => {
                     format!("; if `{name}` listens on loopback only, run this command there, or use --url")
                 }
                 Place::Node { .. } => String::new(),
             };
-            return Err(wrong(format!("{url} is `{}` of mesh {}{advice}", found.name, found.mesh)));
+            let message = format!("{url} is `{}` of mesh {}{advice}", identity.name, identity.mesh);
+            return Err(NoAnswer::new(Cause::Wrong, message));
         }
-        serde_json::from_str(&page).map_err(not_ours)
+
+        serde_json::from_str(&body).map_err(parse_error)
     }
 
     /// Reclassifies a failure according to the command's options.
-    fn advised(&self, member: &Member, mut why: NoAnswer) -> NoAnswer {
-        let Place::Command { urls, .. } = &self.place else { return why };
+    fn advised(&self, member: &Member, mut error: NoAnswer) -> NoAnswer {
+        let Place::Command { urls, .. } = &self.place else { return error };
+
         // A tunnel endpoint accepts or refuses connections regardless of the node's state.
-        if urls.contains_key(&member.name) && matches!(why.cause, Cause::Refused | Cause::Hangs) {
-            why.cause = Cause::Unreached;
+        if urls.contains_key(&member.name) && matches!(error.cause, Cause::Refused | Cause::Hangs) {
+            error.cause = Cause::Unreached;
         }
-        why
+        error
     }
 
     /// Whether `member` is queried on loopback, which only works if it runs on this machine.
@@ -143,29 +154,40 @@ impl Asker {
         if let Place::Node { machine, .. } = &self.place {
             return machine.as_deref() == Some(name);
         }
+
         match name.parse::<IpAddr>() {
+            // Only a local address can be bound.
             Ok(ip) => UdpSocket::bind((ip, 0)).is_ok(),
             Err(_) => rustix::system::uname().nodename().to_string_lossy().eq_ignore_ascii_case(name),
         }
     }
 
     fn address(&self, member: &Member) -> Result<Address, NoAnswer> {
-        let closed = |text: &str| NoAnswer { cause: Cause::Closed, text: text.to_owned() };
-        let no_listener = || closed("it has neither `listen.http` nor `listen.https`");
+        let no_listener = || NoAnswer::new(Cause::Closed, "it has neither `listen.http` nor `listen.https`");
+
         match &self.place {
             Place::Command { urls, prefers_tls } => match urls.get(&member.name) {
                 Some(url) => Ok(Address { url: url.clone(), is_loopback: false }),
                 None => address(member, *prefers_tls, false).ok_or_else(no_listener),
             },
-            Place::Node { machine, shows_certificate } => {
-                let its = member.machine();
-                let address = address(member, false, its == *machine).ok_or_else(no_listener)?;
-                if address.is_loopback && its.is_some() && its != *machine {
+            Place::Node { machine: own_machine, shows_certificate: has_certificate } => {
+                let member_machine = member.machine();
+                let is_same_machine = member_machine == *own_machine;
+                let address = address(member, false, is_same_machine).ok_or_else(no_listener)?;
+
+                let is_remote = member_machine.is_some() && !is_same_machine;
+                if address.is_loopback && is_remote {
                     return Err(on_loopback_only());
                 }
-                if address.url.starts_with("https") && member.wants_certificate && !shows_certificate {
-                    return Err(closed("it requires a client certificate, but this node presents none"));
+
+                let needs_certificate = address.url.starts_with("https") && member.wants_certificate;
+                if needs_certificate && !has_certificate {
+                    return Err(NoAnswer::new(
+                        Cause::Closed,
+                        "it requires a client certificate, but this node presents none",
+                    ));
                 }
+
                 Ok(address)
             }
         }
@@ -174,21 +196,29 @@ impl Asker {
 
 /// The error for a node that listens on another machine's loopback interface.
 pub(super) fn on_loopback_only() -> NoAnswer {
-    NoAnswer { cause: Cause::Closed, text: "it listens on loopback only, on another machine".to_owned() }
+    NoAnswer::new(Cause::Closed, "it listens on loopback only, on another machine")
 }
 
 /// The HTTP address of `member`. Uses the TLS listener if the caller prefers it or cannot reach the plain one.
-fn address(member: &Member, prefers_tls: bool, is_here: bool) -> Option<Address> {
+fn address(member: &Member, prefers_tls: bool, is_same_machine: bool) -> Option<Address> {
     let is_loopback = |listener: SocketAddr| listener.ip().to_canonical().is_loopback();
-    let is_plain_closed = member.http.is_none_or(|http| is_loopback(http) && !is_here);
-    let https = member.https.filter(|_| prefers_tls || is_plain_closed).map(|listener| ("https", listener));
-    let (scheme, listener) = https.or(member.http.map(|listener| ("http", listener)))?;
-    let is_any = listener.ip().is_unspecified();
-    let own = if is_any { "127.0.0.1".to_owned() } else { listener.ip().to_string() };
-    let host = member.host.clone().filter(|_| !is_loopback(listener)).unwrap_or(own);
+
+    let is_plain_reachable = member.http.is_some_and(|http| is_same_machine || !is_loopback(http));
+    let (scheme, listener) = match member.https {
+        Some(https) if prefers_tls || !is_plain_reachable => ("https", https),
+        _ => ("http", member.http?),
+    };
+
+    let is_wildcard = listener.ip().is_unspecified();
+    let host = match &member.host {
+        Some(host) if !is_loopback(listener) => host.clone(),
+        _ if is_wildcard => "127.0.0.1".to_owned(),
+        _ => listener.ip().to_string(),
+    };
+
     Some(Address {
         url: format!("{scheme}://{}", Endpoint { host, port: listener.port() }),
-        is_loopback: is_loopback(listener) || (is_any && member.machine().is_none()),
+        is_loopback: is_loopback(listener) || (is_wildcard && member.machine().is_none()),
     })
 }
 
@@ -214,8 +244,8 @@ mod tests {
         asker(Place::Command { urls: HashMap::new(), prefers_tls })
     }
 
-    fn check(asker: &Asker, settings: &str, expected: Option<&str>) {
-        let url = asker.address(&members(settings)[0]).ok().map(|address| address.url);
+    fn check(client: &Asker, settings: &str, expected: Option<&str>) {
+        let url = client.address(&members(settings)[0]).ok().map(|address| address.url);
         assert_eq!(url.as_deref(), expected, "{settings}");
     }
 
@@ -225,9 +255,11 @@ mod tests {
         check(plain, "", Some("http://127.0.0.1:9613"));
         check(plain, "host: eu", Some("http://127.0.0.1:9613"));
         check(plain, "listen: { stomp: 127.0.0.1:1 }", None);
+
         let open = "open: true, listen: { stomp: 127.0.0.1:1, http: 0.0.0.0:2 }";
         check(plain, &format!("host: eu, {open}"), Some("http://eu:2"));
         check(plain, &format!("host: '::1', {open}"), Some("http://[::1]:2"));
+
         check(plain, &format!("{BOTH} 0.0.0.0:2 }}"), Some("http://eu:2"));
         check(&command(true), &format!("{BOTH} 0.0.0.0:2 }}"), Some("https://eu:3"));
         check(plain, &format!("{BOTH} 127.0.0.1:2 }}"), Some("https://eu:3"));
@@ -235,21 +267,26 @@ mod tests {
 
     #[test]
     fn a_node_queries_only_addresses_that_can_respond() {
-        let on = |machine: &str, shows_certificate| {
-            asker(Place::Node { machine: Some(machine.to_owned()), shows_certificate })
+        let client_on = |machine: &str, has_certificate| {
+            asker(Place::Node { machine: Some(machine.to_owned()), shows_certificate: has_certificate })
         };
-        check(&on("eu", false), "host: EU", Some("http://127.0.0.1:9613"));
-        check(&on("us", false), "host: eu", None);
-        let guarded = format!("{BOTH} 127.0.0.1:2 }}");
-        check(&on("eu", false), &guarded, Some("http://127.0.0.1:2"));
-        check(&on("us", true), &guarded, Some("https://eu:3"));
-        check(&on("us", false), &guarded, None);
+
+        check(&client_on("eu", false), "host: EU", Some("http://127.0.0.1:9613"));
+        check(&client_on("us", false), "host: eu", None);
+
+        let mutual_tls = format!("{BOTH} 127.0.0.1:2 }}");
+        check(&client_on("eu", false), &mutual_tls, Some("http://127.0.0.1:2"));
+        check(&client_on("us", true), &mutual_tls, Some("https://eu:3"));
+        check(&client_on("us", false), &mutual_tls, None);
     }
 
     #[test]
     fn the_requests_fit_into_the_limit_of_open_files() {
         let members = members(&format!("{BOTH} 0.0.0.0:2 }}"));
-        let at_once = |files, has_tls| command(has_tls).with_files(files, &members).at_once;
-        assert_eq!([at_once(992, false), at_once(992, true), at_once(0, false)], [496, 248, 1]);
+        let concurrency = |files, has_tls| command(has_tls).with_files(files, &members).at_once;
+
+        assert_eq!(concurrency(992, false), 496);
+        assert_eq!(concurrency(992, true), 248);
+        assert_eq!(concurrency(0, false), 1);
     }
 }

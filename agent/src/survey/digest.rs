@@ -1,6 +1,6 @@
 //! The subset of a node's status that the mesh view needs. Its size is bounded regardless of what the node sent.
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use forwarder::{LinkState, Wall};
@@ -87,51 +87,74 @@ pub(crate) struct Producer {
 
 impl Digest {
     pub(super) fn of(status: &Status) -> Self {
-        // The first release reports neither its problems nor its spool directory.
-        let is_unjudged = status.problems.is_empty() && status.spool_dir.as_os_str().is_empty();
-        let mut problems = if is_unjudged { judged(status) } else { status.problems.clone() };
-        // The survey rates each site by the watermarks of all its writers.
-        problems.retain(|problem| !matches!(problem.subject, Subject::Site(_)));
-        // Other releases may sort differently.
-        problems.sort_by_key(Problem::rank);
+        Self {
+            clock: status.now_ms,
+            figures: Figures::from_status(status),
+            problems: worst_problems(status),
+            producers: top_producers(status),
+            has_expired_certificate: status.certificates.iter().any(CertificateShown::has_expired),
+        }
+    }
+}
+
+impl Figures {
+    fn from_status(status: &Status) -> Self {
+        let age_seconds = |time| status.now_ms.since(time).as_secs();
+        let topology = status.topology.as_ref();
+        let backlog_metrics = match status.kind {
+            NodeKind::Consumer => None,
+            _ => Some(status.spool.waiting_lines()),
+        };
+
+        // Links that are up sort last, so that the limit removes them first.
         let mut links: Vec<_> = status.links.iter().collect();
         links.sort_by_key(|link| link.state == LinkState::Up);
-        let figures = Figures {
+        links.truncate(LINKS_MAX);
+
+        Self {
             version: Some(cut(&status.version, NAME_CHARS_MAX)),
-            topology: status.topology.as_ref().map(|it| cut(&it.fingerprint, NAME_CHARS_MAX)),
-            topology_seconds: status
-                .topology
-                .as_ref()
-                .map_or(0, |it| status.now_ms.since(it.loaded_ms).as_secs()),
+            topology: topology.map(|topology| cut(&topology.fingerprint, NAME_CHARS_MAX)),
+            topology_seconds: topology.map_or(0, |topology| age_seconds(topology.loaded_ms)),
             unreached_databases: unreached_databases(status),
-            waiting_metrics: (status.kind != NodeKind::Consumer).then(|| status.spool.waiting_lines()),
+            waiting_metrics: backlog_metrics,
             unacknowledged_metrics: Some(status.spool.unacknowledged_lines()),
-            oldest_seconds: status.spool.oldest().map(|oldest| status.now_ms.since(oldest).as_secs()),
+            oldest_seconds: status.spool.oldest().map(age_seconds),
             full_seconds: status.forecast.full_seconds,
             draining_since_ms: status.draining_since_ms,
-            links: links.into_iter().take(LINKS_MAX).map(|link| LinkFigures::of(link, status)).collect(),
-        };
-        // Relayed metrics are counted at the agent that ingested them.
-        let passed_on = [Input::Node, Input::Collect, Input::Queue].map(Input::as_str);
-        let producers = status.producers.iter().filter(|producer| !passed_on.contains(&&*producer.input));
-        let producers = producers.take(PRODUCERS_MAX).map(|producer| Producer {
+            links: links.into_iter().map(|link| LinkFigures::of(link, status)).collect(),
+        }
+    }
+}
+
+fn worst_problems(status: &Status) -> Vec<Problem> {
+    // The first release reports neither its problems nor its spool directory.
+    let is_first_release = status.problems.is_empty() && status.spool_dir.as_os_str().is_empty();
+    let mut problems = if is_first_release { judged(status) } else { status.problems.clone() };
+
+    // The survey rates each site by the watermarks of all its writers.
+    problems.retain(|problem| !matches!(problem.subject, Subject::Site(_)));
+
+    // Other releases may sort differently.
+    problems.sort_by_key(Problem::rank);
+    problems.iter().take(PROBLEMS_MAX).map(|problem| problem.of_asked_node(TEXT_CHARS_MAX)).collect()
+}
+
+fn top_producers(status: &Status) -> Vec<Producer> {
+    // Relayed metrics are counted at the agent that ingested them.
+    let relay_inputs = [Input::Node, Input::Collect, Input::Queue].map(Input::as_str);
+
+    status
+        .producers
+        .iter()
+        .filter(|producer| !relay_inputs.contains(&&*producer.input))
+        .take(PRODUCERS_MAX)
+        .map(|producer| Producer {
             node: status.name.clone(),
             client: cut(&producer.client, NAME_CHARS_MAX),
             input: cut(&producer.input, NAME_CHARS_MAX),
             metrics_per_second: producer.metrics_per_second,
-        });
-        Self {
-            clock: status.now_ms,
-            figures,
-            problems: problems
-                .iter()
-                .take(PROBLEMS_MAX)
-                .map(|problem| problem.of_asked_node(TEXT_CHARS_MAX))
-                .collect(),
-            producers: producers.collect(),
-            has_expired_certificate: status.certificates.iter().any(CertificateShown::has_expired),
-        }
-    }
+        })
+        .collect()
 }
 
 /// Diagnoses a node whose release reports no problems. It does not report its next hops either, so the remedies are
@@ -140,12 +163,11 @@ fn judged(status: &Status) -> Vec<Problem> {
     let mut problems = problems::find(status);
     for problem in &mut problems {
         let link = status.links.iter().find(|link| problem.subject == Subject::Link(link.name.clone()));
-        let error =
-            link.and_then(|link| link.last_error.as_ref()).map(|error| problems::foreign(error) + ". ");
-        problem.remedy = format!(
-            "{}Check the node's log; its release does not report remedies",
-            error.unwrap_or_default()
-        );
+        let error_prefix = match link.and_then(|link| link.last_error.as_ref()) {
+            Some(error) => problems::foreign(error) + ". ",
+            None => String::new(),
+        };
+        problem.remedy = format!("{error_prefix}Check the node's log; its release does not report remedies");
     }
     problems
 }
@@ -153,8 +175,11 @@ fn judged(status: &Status) -> Vec<Problem> {
 impl LinkFigures {
     fn of(link: &LinkShown, status: &Status) -> Self {
         let backlog = status.spool.links.iter().find(|report| report.name == link.name);
-        let node =
-            link.next_hops.iter().find(|it| matches!(it.kind, NextHopKind::Agent | NextHopKind::Broker));
+        let node = link
+            .next_hops
+            .iter()
+            .find(|next_hop| matches!(next_hop.kind, NextHopKind::Agent | NextHopKind::Broker));
+
         Self {
             name: cut(&link.name, NAME_CHARS_MAX),
             state: link.state,
@@ -174,25 +199,32 @@ impl LinkFigures {
     }
 }
 
+/// The databases to which all of the node's links have been failing for [`UNREACHED_AFTER`].
 fn unreached_databases(status: &Status) -> Vec<String> {
-    let mut are_unreached = BTreeMap::new();
-    for (link, database) in status.links.iter().filter_map(|link| Some((link, database_name(link)?))) {
+    let mut with_failed_link = BTreeSet::new();
+    let mut with_working_link = BTreeSet::new();
+
+    for link in &status.links {
+        let Some(database) = database_name(link) else { continue };
         let has_failed = link.state.is_failing()
             && !link.trickles
             && status.now_ms.since(link.since_ms) >= UNREACHED_AFTER;
-        *are_unreached.entry(database).or_insert(true) &= has_failed;
+        if has_failed {
+            with_failed_link.insert(database);
+        } else {
+            with_working_link.insert(database);
+        }
     }
-    are_unreached
-        .into_iter()
-        .filter_map(|(database, is_unreached)| is_unreached.then_some(database))
-        .take(LINKS_MAX)
-        .collect()
+
+    with_failed_link.difference(&with_working_link).take(LINKS_MAX).cloned().collect()
 }
 
 fn database_name(link: &LinkShown) -> Option<String> {
-    let database = link
+    let next_hop = link
         .next_hops
         .iter()
-        .find(|it| matches!(it.kind, NextHopKind::Graphite | NextHopKind::Prometheus))?;
-    Some(cut(&database.database.clone().unwrap_or_else(|| database.addresses.join(", ")), TEXT_CHARS_MAX))
+        .find(|next_hop| matches!(next_hop.kind, NextHopKind::Graphite | NextHopKind::Prometheus))?;
+
+    let name = next_hop.database.clone().unwrap_or_else(|| next_hop.addresses.join(", "));
+    Some(cut(&name, TEXT_CHARS_MAX))
 }

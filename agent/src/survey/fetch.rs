@@ -62,11 +62,23 @@ pub(crate) enum Cause {
     Unreached,
 }
 
+impl NoAnswer {
+    pub(super) fn new(kind: Cause, message: impl Into<String>) -> Self {
+        Self { cause: kind, text: message.into() }
+    }
+}
+
 impl Fetcher {
     /// Creates a fetcher with no limit on total response memory, for CLI commands.
-    pub(crate) fn new(patience: Patience, tls: TlsOnce) -> Self {
-        let large_pages = Semaphore::new(Semaphore::MAX_PERMITS);
-        Self { patience, tls, bytes_max: http::ANSWER_BYTES_MAX, large_pages, when_late: "" }
+    pub(crate) fn new(timeouts: Patience, tls: TlsOnce) -> Self {
+        let permits = Semaphore::new(Semaphore::MAX_PERMITS);
+        Self {
+            patience: timeouts,
+            tls,
+            bytes_max: http::ANSWER_BYTES_MAX,
+            large_pages: permits,
+            when_late: "",
+        }
     }
 
     /// Appends `advice` to every timeout error.
@@ -74,83 +86,101 @@ impl Fetcher {
         Self { when_late: advice, ..self }
     }
 
-    /// Reads at most `at_once` large responses concurrently, each of at most `bytes_max`.
-    pub(crate) fn with_large_pages(self, at_once: usize, bytes_max: usize) -> Self {
-        Self { bytes_max, large_pages: Semaphore::new(at_once), ..self }
+    /// Reads at most `max_concurrent` large responses concurrently, each of at most `max_bytes`.
+    pub(crate) fn with_large_pages(self, max_concurrent: usize, max_bytes: usize) -> Self {
+        Self { bytes_max: max_bytes, large_pages: Semaphore::new(max_concurrent), ..self }
     }
 
     pub(super) fn patience(&self) -> Patience {
         self.patience
     }
 
-    /// Queries the endpoint `name` at the base URL `node`, such as `http://eu:9613`. Opens up to two connections.
-    pub(crate) async fn page(&self, node: &str, name: &str) -> Result<String, NoAnswer> {
-        let (url, health) = (page_url(node, name)?, page_url(node, "healthz")?);
+    /// Queries `endpoint` at a node's `base_url`, such as `http://eu:9613`. Opens up to two connections.
+    pub(crate) async fn page(&self, base_url: &str, endpoint: &str) -> Result<String, NoAnswer> {
+        let url = page_url(base_url, endpoint)?;
+        let health_url = page_url(base_url, "healthz")?;
+
         let is_connected = AtomicBool::new(false);
-        self.get(&url, &health, &is_connected).await.map_err(|error| {
-            let cause = cause(&error, is_connected.load(Ordering::Relaxed));
-            let doubt = match (cause, url.scheme_str()) {
-                (Cause::Refused, Some(listener)) => {
-                    format!("is the node running with `listen.{listener}` on that address? ")
-                }
-                _ => String::new(),
-            };
-            let advice = if is_timeout(&error) { self.when_late } else { "" };
-            NoAnswer { cause, text: format!("cannot read {url}: {doubt}{error}{advice}") }
-        })
+        let error = match self.get(&url, &health_url, &is_connected).await {
+            Ok(body) => return Ok(body),
+            Err(error) => error,
+        };
+
+        let kind = cause(&error, is_connected.load(Ordering::Relaxed));
+        let hint = match (kind, url.scheme_str()) {
+            (Cause::Refused, Some(listener)) => {
+                format!("is the node running with `listen.{listener}` on that address? ")
+            }
+            _ => String::new(),
+        };
+        let advice = if is_timeout(&error) { self.when_late } else { "" };
+        Err(NoAnswer::new(kind, format!("cannot read {url}: {hint}{error}{advice}")))
     }
 
-    async fn get(&self, url: &Uri, health: &Uri, is_connected: &AtomicBool) -> Result<String, GetError> {
-        let Patience { silence, work } = self.patience;
-        let page = tokio::select! {
+    async fn get(&self, url: &Uri, health_url: &Uri, is_connected: &AtomicBool) -> Result<String, GetError> {
+        let Patience { silence: liveness_timeout, work: response_timeout } = self.patience;
+        let response = tokio::select! {
             biased;
-            page = self.open(url, work.max(silence)) => page?,
-            () = self.silence(health, is_connected) => return Err(GetError::Silent(Rounded(silence))),
+            response = self.open(url, response_timeout.max(liveness_timeout)) => response?,
+            () = self.silence(health_url, is_connected) => return Err(GetError::Silent(Rounded(liveness_timeout))),
         };
-        let is_small = page.length().is_some_and(|bytes| bytes <= SMALL_BYTES_MAX);
-        let _turn = if is_small { None } else { self.large_pages.acquire().await.ok() };
-        page.text(self.bytes_max, TIME_PER_BYTE).await
+
+        let is_small = response.length().is_some_and(|bytes| bytes <= SMALL_BYTES_MAX);
+        let _permit = if is_small { None } else { self.large_pages.acquire().await.ok() };
+        response.text(self.bytes_max, TIME_PER_BYTE).await
     }
 
     /// Completes if the node shows no sign of life in time. Some endpoints are slow on an agent with a large spool, but
-    /// `health` responds immediately. Most nodes respond before this probe starts.
-    async fn silence(&self, health: &Uri, is_connected: &AtomicBool) {
-        let limit = self.patience.silence;
-        let sign_of_life = async {
-            sleep(limit / 3).await;
+    /// `health_url` responds immediately. Most nodes respond before this probe starts.
+    async fn silence(&self, health_url: &Uri, is_connected: &AtomicBool) {
+        let liveness_timeout = self.patience.silence;
+        let probe_delay = liveness_timeout / 3;
+
+        let probe = async {
+            sleep(probe_delay).await;
+
             // The kernel still accepts connections for a hung process.
-            let is_taken = Box::pin(dial_endpoint(&http::endpoint(health), limit)).await.is_ok();
-            is_connected.store(is_taken, Ordering::Relaxed);
-            if self.open(health, limit).await.is_err() {
+            let is_accepted =
+                Box::pin(dial_endpoint(&http::endpoint(health_url), liveness_timeout)).await.is_ok();
+            is_connected.store(is_accepted, Ordering::Relaxed);
+
+            if self.open(health_url, liveness_timeout).await.is_err() {
+                // The main request may still succeed before the timeout.
                 pending::<()>().await;
             }
         };
-        if timeout(limit, sign_of_life).await.is_ok() {
+
+        let is_alive = timeout(liveness_timeout, probe).await.is_ok();
+        if is_alive {
             pending::<()>().await;
         }
     }
 
     /// The future is boxed, so that thousands of requests need its memory only while they use it.
-    async fn open(&self, url: &Uri, limit: Duration) -> Result<Page, GetError> {
-        Box::pin(Page::open(url, &[], limit, &self.tls)).await
+    async fn open(&self, url: &Uri, request_timeout: Duration) -> Result<Page, GetError> {
+        Box::pin(Page::open(url, &[], request_timeout, &self.tls)).await
     }
 }
 
 /// The URL of the endpoint `name` on `node`.
 pub(crate) fn page_url(node: &str, name: &str) -> Result<Uri, NoAnswer> {
-    let parsed: Option<Uri> = format!("{}/{name}", node.trim_end_matches('/')).parse().ok();
-    parsed.filter(|url| matches!(url.scheme_str(), Some("http" | "https"))).ok_or_else(|| NoAnswer {
-        cause: Cause::Unreached,
-        text: format!("`{node}` is not a valid node address; use a URL such as https://eu.example.net:9613"),
-    })
+    let text = format!("{}/{name}", node.trim_end_matches('/'));
+    match text.parse::<Uri>() {
+        Ok(url) if matches!(url.scheme_str(), Some("http" | "https")) => Ok(url),
+        _ => Err(NoAnswer::new(
+            Cause::Unreached,
+            format!("`{node}` is not a valid node address; use a URL such as https://eu.example.net:9613"),
+        )),
+    }
 }
 
 fn is_timeout(error: &GetError) -> bool {
     match error {
-        GetError::Http(HttpError::Unreachable(it)) => {
-            it.attempts.iter().any(|(_, error)| error.kind() == ErrorKind::TimedOut)
+        GetError::Http(HttpError::Unreachable(unreachable)) => {
+            unreachable.attempts.iter().any(|(_, error)| error.kind() == ErrorKind::TimedOut)
         }
-        _ => matches!(error, GetError::Silent(_)),
+        GetError::Silent(_) => true,
+        _ => false,
     }
 }
 
@@ -158,10 +188,9 @@ fn cause(error: &GetError, is_connected: bool) -> Cause {
     match error {
         GetError::Http(HttpError::Unreachable(unreachable)) => {
             // A name may also have an address that this host has no route to, as with IPv6.
-            let kinds = || unreachable.attempts.iter().map(|(_, error)| error.kind());
-            let is_refused = kinds().any(|kind| kind == ErrorKind::ConnectionRefused)
-                && kinds().all(|kind| kind != ErrorKind::TimedOut);
-            if is_refused { Cause::Refused } else { Cause::Unreached }
+            let is_refused =
+                unreachable.attempts.iter().any(|(_, error)| error.kind() == ErrorKind::ConnectionRefused);
+            if is_refused && !is_timeout(error) { Cause::Refused } else { Cause::Unreached }
         }
         GetError::Silent(_) if is_connected => Cause::Hangs,
         GetError::Silent(_) | GetError::Http(_) | GetError::Header(_) => Cause::Unreached,
@@ -180,10 +209,11 @@ mod tests {
     fn an_address_has_a_host_and_may_have_a_path() {
         assert_eq!(page_url("https://eu:9613/", "status.json").unwrap(), "https://eu:9613/status.json");
         assert_eq!(page_url("http://proxy/edge", "status.json").unwrap(), "http://proxy/edge/status.json");
-        for wrong in ["ftp://eu", "http://", "http://a b"] {
+
+        for address in ["ftp://eu", "http://", "http://a b"] {
             assert!(
-                page_url(wrong, "status.json").unwrap_err().text.contains("is not a valid node address"),
-                "{wrong}"
+                page_url(address, "status.json").unwrap_err().text.contains("is not a valid node address"),
+                "{address}"
             );
         }
     }
@@ -196,21 +226,26 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let node = format!("http://{}", listener.local_addr().unwrap());
         let fetcher = Fetcher::new(PATIENCE, TlsOnce::default());
+
         // A paused clock jumps to the next timer even while bytes are in transit.
         let small_steps = async {
             loop {
                 sleep(Duration::from_secs(1)).await;
             }
         };
+
         tokio::select! {
-            page = fetcher.page(&node, "numbers.json") => page.map_err(|error| error.text.rsplit(": ").next().unwrap().to_owned()),
+            result = fetcher.page(&node, "numbers.json") => {
+                result.map_err(|error| error.text.rsplit(": ").next().unwrap().to_owned())
+            }
             _ = async { tokio::join!(serve(&listener), small_steps) } => unreachable!(),
         }
     }
 
     /// Waits for a request for `path`.
     async fn request(listener: &TcpListener, path: &str) -> TcpStream {
-        let (mut client, mut request) = (listener.accept().await.unwrap().0, Vec::new());
+        let (mut client, _) = listener.accept().await.unwrap();
+        let mut request = Vec::new();
         client.read_buf(&mut request).await.unwrap();
         assert!(request.starts_with(format!("GET {path} ").as_bytes()));
         client
@@ -225,40 +260,38 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_node_that_is_alive_gets_time_to_respond() {
-        let slow = |needs| {
+        let query_with_delay = |delay| {
             ask(async move |listener| {
                 let mut client = request(listener, "/numbers.json").await;
                 drop(listener.accept().await.unwrap());
                 request(listener, "/healthz").await.write_all(HEAD).await.unwrap();
-                sleep(needs).await;
+                sleep(delay).await;
                 client.write_all(&[HEAD, b"abc"].concat()).await.unwrap();
             })
         };
-        assert_eq!(slow(PATIENCE.work / 2).await.as_deref(), Ok("abc"));
+
+        assert_eq!(query_with_delay(PATIENCE.work / 2).await.as_deref(), Ok("abc"));
         assert_eq!(
-            slow(PATIENCE.work * 2).await,
+            query_with_delay(PATIENCE.work * 2).await,
             Err(format!("no response within {}", Rounded(PATIENCE.work)))
         );
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_response_times_out_only_below_the_minimum_rate() {
-        let flowing = |bytes: usize| {
+        let query_with_chunks = |chunk_bytes: usize| {
             ask(async move |listener| {
                 let mut client = request(listener, "/numbers.json").await;
-                client
-                    .write_all(
-                        format!("HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n", 20 * bytes).as_bytes(),
-                    )
-                    .await
-                    .unwrap();
+                let head = format!("HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n", 20 * chunk_bytes);
+                client.write_all(head.as_bytes()).await.unwrap();
                 for _ in 0..20 {
-                    client.write_all(&vec![b'a'; bytes]).await.unwrap();
+                    client.write_all(&vec![b'a'; chunk_bytes]).await.unwrap();
                     sleep(PATIENCE.work / 10).await;
                 }
             })
         };
-        assert_eq!(flowing(2_000_000).await.map(|page| page.len()), Ok(40_000_000));
-        assert_eq!(flowing(1).await, Err(format!("no response within {}", Rounded(PATIENCE.work))));
+
+        assert_eq!(query_with_chunks(2_000_000).await.map(|body| body.len()), Ok(40_000_000));
+        assert_eq!(query_with_chunks(1).await, Err(format!("no response within {}", Rounded(PATIENCE.work))));
     }
 }

@@ -32,40 +32,63 @@ struct NodeHistory {
     lost_since: Option<Wall>,
 }
 
+impl NodeHistory {
+    fn record_failure(&mut self, error: &NoAnswer, now: Wall) {
+        self.asked_at = now;
+        self.failure = Some(error.clone());
+
+        // Only a node that has responded before can be lost.
+        if self.answered_at.is_some() {
+            self.lost_since.get_or_insert(now);
+        }
+    }
+}
+
 impl SurveyHistory {
     /// Sorts responsive nodes first, because they are quick to query. The rest follow, least recently queried first.
     pub(super) fn order(&self, members: &mut [&Member]) {
-        let known = self.0.lock();
-        members.sort_by_cached_key(|member| {
-            known.get(&member.name).map_or((true, Wall::EPOCH), |it| (it.failure.is_some(), it.asked_at))
+        let histories = self.0.lock();
+        members.sort_by_cached_key(|member| match histories.get(&member.name) {
+            Some(history) => (history.failure.is_some(), history.asked_at),
+            // A node that was never queried comes before those that have failed.
+            None => (true, Wall::EPOCH),
         });
     }
 
     /// Records the results of a survey, and supplements them with earlier results.
-    pub(super) fn compare(&self, seen: &mut Seen<'_>, now: Wall) {
-        let mut known = self.0.lock();
-        known.retain(|name, _| seen.nodes.contains_key(&**name));
-        for (name, node) in &mut seen.nodes {
-            let earlier = known.remove(*name);
-            let entry = match (&mut node.answer, earlier) {
+    pub(super) fn compare(&self, results: &mut Seen<'_>, now: Wall) {
+        let mut histories = self.0.lock();
+        histories.retain(|name, _| results.nodes.contains_key(&**name));
+
+        for (name, node) in &mut results.nodes {
+            let previous = histories.remove(*name);
+            let history = match (&mut node.answer, previous) {
                 (Ok(_), _) => NodeHistory { asked_at: now, answered_at: Some(now), ..NodeHistory::default() },
-                (Err(why), _) if why.cause == Cause::Closed => continue,
-                (Err(why), None) if why.cause == Cause::Skipped => continue,
+                (Err(error), _) if error.cause == Cause::Closed => continue,
+                (Err(error), None) if error.cause == Cause::Skipped => continue,
                 // A skipped node inherits its last failure, but never its last response.
-                (Err(why), Some(earlier)) if why.cause == Cause::Skipped => {
-                    earlier.failure.iter().for_each(|failure| why.clone_from(failure));
-                    earlier
+                (Err(error), Some(previous)) if error.cause == Cause::Skipped => {
+                    if let Some(failure) = &previous.failure {
+                        error.clone_from(failure);
+                    }
+                    previous
                 }
-                (Err(why), earlier) => {
-                    let NodeHistory { answered_at, lost_since, .. } = earlier.unwrap_or_default();
-                    let lost_since = lost_since.or(answered_at.map(|_| now));
-                    NodeHistory { asked_at: now, failure: Some(why.clone()), answered_at, lost_since }
+                (Err(error), previous) => {
+                    let mut history = previous.unwrap_or_default();
+                    history.record_failure(error, now);
+                    history
                 }
             };
-            node.lost_since = entry.lost_since.filter(|&since| now.since(since) < LOST_FOR);
-            let is_timed = |lost: &Wall| entry.answered_at.is_some_and(|at| lost.since(at) <= TIMED_WITHIN);
-            node.failed_at = node.lost_since.filter(is_timed);
-            known.insert((*name).to_owned(), entry);
+
+            node.lost_since = history.lost_since.filter(|&since| now.since(since) < LOST_FOR);
+            node.failed_at = match (node.lost_since, history.answered_at) {
+                (Some(lost_at), Some(responded_at)) if lost_at.since(responded_at) <= TIMED_WITHIN => {
+                    Some(lost_at)
+                }
+                _ => None,
+            };
+
+            histories.insert((*name).to_owned(), history);
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Evaluates the responses of a survey and sorts the result, worst first. It is a pure function of a [`Seen`].
+//! Evaluates the responses of a survey and sorts the result, worst first. It is a pure function of the [`Seen`].
 
 mod blame;
 mod brokers;
@@ -143,39 +143,23 @@ pub(crate) enum NodeState {
 
 impl Overview {
     /// Evaluates a survey that finished at `now`.
-    pub(crate) fn of(mesh: &str, seen: Seen<'_>, now: Wall) -> Self {
-        let (mut nodes, mut problems) = members::judge(&seen, now);
-        complete::judge(&seen, &mut nodes, now);
+    pub(crate) fn of(mesh: &str, results: Seen<'_>, now: Wall) -> Self {
+        let (mut nodes, mut problems) = members::judge(&results, now);
+        complete::judge(&results, &mut nodes, now);
         topologies::judge(&mut nodes, &mut problems);
+
+        // A database is reported with the worst of its causes.
         problems.sort_by_key(MeshProblem::rank);
         databases::judge(&mut nodes, &mut problems);
-        brokers::judge(&seen, &mut nodes, &mut problems);
-        sites::judge(&seen, &mut nodes, &mut problems, now);
-        problems.extend(skipped(&seen));
+        brokers::judge(&results, &mut nodes, &mut problems);
+        sites::judge(&results, &mut nodes, &mut problems, now);
+        problems.extend(skipped(&results));
+
         problems.sort_by_key(MeshProblem::rank);
-        let problems = joined(members::joined(problems, &nodes));
+        let problems = members::joined(problems, &nodes);
+        let problems = joined(problems);
+        sort_worst_first(&mut nodes, &problems);
 
-        let mut places = HashMap::new();
-        for (place, problem) in problems.iter().enumerate() {
-            for (order, name) in problem.nodes.iter().enumerate() {
-                places.entry(&**name).or_insert((place, order));
-            }
-        }
-        // A healthy node with a remark, such as a pause, comes before the other healthy ones.
-        nodes.sort_by_cached_key(|node| {
-            let place = places.get(&*node.name).copied().unwrap_or((usize::MAX, 0));
-            (node.level, place, !node.answers || node.what.is_empty())
-        });
-
-        let answers = seen.nodes.into_values().filter_map(|node| node.answer.ok());
-        let mut producers: Vec<_> = answers.flat_map(|digest| digest.producers).collect();
-        producers.sort_by(|one, other| {
-            other
-                .metrics_per_second
-                .total_cmp(&one.metrics_per_second)
-                .then_with(|| one.node.cmp(&other.node))
-        });
-        producers.truncate(PRODUCERS_MAX);
         Self {
             mesh: mesh.to_owned(),
             seen_from: None,
@@ -185,21 +169,61 @@ impl Overview {
             problem_count: problems.len(),
             problems,
             nodes,
-            producers,
+            producers: top_producers(results),
         }
     }
 }
 
+/// Sorts `nodes` by level, and then by their first mention in `problems`.
+fn sort_worst_first(nodes: &mut [NodeShown], problems: &[MeshProblem]) {
+    const NOT_MENTIONED: (usize, usize) = (usize::MAX, 0);
+
+    let mut first_mentions = HashMap::new();
+    for (problem_index, problem) in problems.iter().enumerate() {
+        for (node_index, name) in problem.nodes.iter().enumerate() {
+            first_mentions.entry(name.as_str()).or_insert((problem_index, node_index));
+        }
+    }
+
+    nodes.sort_by_cached_key(|node| {
+        let first_mention = first_mentions.get(node.name.as_str()).copied().unwrap_or(NOT_MENTIONED);
+        // A healthy node with a remark, such as a pause, comes before the other healthy ones.
+        let has_remark = node.answers && !node.what.is_empty();
+        (node.level, first_mention, !has_remark)
+    });
+}
+
+/// The producers with the highest rates in the whole mesh, largest first.
+fn top_producers(results: Seen<'_>) -> Vec<Producer> {
+    let summaries = results.nodes.into_values().filter_map(|node| node.answer.ok());
+    let mut producers: Vec<_> = summaries.flat_map(|summary| summary.producers).collect();
+
+    producers.sort_by(|a, b| {
+        b.metrics_per_second.total_cmp(&a.metrics_per_second).then_with(|| a.node.cmp(&b.node))
+    });
+    producers.truncate(PRODUCERS_MAX);
+    producers
+}
+
 impl MeshProblem {
-    fn new(reach: Reach, severity: Severity, node: &str, [subject, text, remedy]: [String; 3]) -> Self {
+    fn new(
+        scope: Reach,
+        severity: Severity,
+        nodes: Vec<String>,
+        subject: String,
+        text: String,
+        remedy: String,
+    ) -> Self {
         let problem = Problem::new(severity, Subject::Other(subject), text, remedy);
-        Self { problem, nodes: vec![node.to_owned()], reach }
+        Self { problem, nodes, reach: scope }
     }
 
     /// Lower is worse. An ongoing loss sorts before a node that is down, but after the queue that may be causing it.
     fn rank(&self) -> impl Ord + use<> {
-        let Self { problem, reach, .. } = self;
-        (problem.severity, Reach::Node.min(*reach), problem.tense, *reach, problem.rank())
+        let problem = &self.problem;
+        // Only the scopes that are larger than a node take precedence over the phase of the impact.
+        let coarse_scope = self.reach.min(Reach::Node);
+        (problem.severity, coarse_scope, problem.tense, self.reach, problem.rank())
     }
 }
 
@@ -233,10 +257,15 @@ impl NodeShown {
         !self.answers && self.level == Level::Critical && !matches!(self.state, NodeState::Rated(_))
     }
 
-    fn is(&mut self, level: Level, state: NodeState, what: String) {
+    /// Sets the health level, which also becomes the state.
+    fn set_level(&mut self, level: Level, description: String) {
+        self.is(level, NodeState::Rated(level), description);
+    }
+
+    fn is(&mut self, level: Level, state: NodeState, description: String) {
         self.level = level;
         self.state = state;
-        self.what = what;
+        self.what = description;
     }
 }
 
@@ -253,51 +282,61 @@ impl From<Severity> for Level {
 /// Merges problems with the same subject and remedy, as when a hundred agents lose their broker. Prefixes each subject
 /// with its node's name, and preserves the order.
 fn joined(problems: Vec<MeshProblem>) -> Vec<MeshProblem> {
-    let (mut joined, mut places) = (Vec::<MeshProblem>::new(), HashMap::new());
+    let mut merged_problems: Vec<MeshProblem> = Vec::new();
+    let mut first_index_by_key = HashMap::new();
+
     for next in problems {
         let Problem { severity, subject, remedy, .. } = &next.problem;
-        let place = places.entry((*severity as u8, subject.clone(), remedy.clone())).or_insert(joined.len());
-        match joined.get_mut(*place) {
+        let key = (*severity as u8, subject.clone(), remedy.clone());
+        let first_index = *first_index_by_key.entry(key).or_insert(merged_problems.len());
+
+        match merged_problems.get_mut(first_index) {
             // Two losses on the same node remain separate problems.
             Some(first) if next.reach == Reach::Part && first.nodes[0] != next.nodes[0] => {
                 if !first.nodes.contains(&next.nodes[0]) {
                     first.nodes.extend(next.nodes);
                 }
             }
-            _ => joined.push(next),
+            _ => merged_problems.push(next),
         }
     }
-    for MeshProblem { problem, nodes, .. } in joined.iter_mut().filter(|it| it.reach == Reach::Part) {
+
+    for MeshProblem { problem, nodes, reach: scope } in &mut merged_problems {
+        if *scope != Reach::Part {
+            continue;
+        }
+
         problem.subject = Subject::Other(format!("{}, {}", nodes[0], problem.subject));
         if nodes.len() > 1 {
             problem.text += &format!("; also on {}", named(&nodes[1..]));
         }
     }
-    joined
+    merged_problems
 }
 
 /// Reports the nodes that the survey ran out of time for, because they cannot be assumed healthy.
-fn skipped(seen: &Seen<'_>) -> Option<MeshProblem> {
-    let count = seen.failures().filter(|(_, why)| why.cause == Cause::Skipped).count();
-    let texts = [
-        "this page".to_owned(),
-        format!("timed out before querying {count} of {} nodes", seen.nodes.len()),
-        "Many nodes are slow or silent, so they are queried in rotation. Run `packetboat status -t FILE` to query \
-         all at once"
-            .to_owned(),
-    ];
-    (count > 0).then(|| MeshProblem {
-        nodes: Vec::new(),
-        ..MeshProblem::new(Reach::Node, Severity::Warning, "", texts)
-    })
+fn skipped(results: &Seen<'_>) -> Option<MeshProblem> {
+    let count = results.failures().filter(|(_, error)| error.cause == Cause::Skipped).count();
+    if count == 0 {
+        return None;
+    }
+
+    let subject = "this page".to_owned();
+    let text = format!("timed out before querying {count} of {} nodes", results.nodes.len());
+    let remedy = "Many nodes are slow or silent, so they are queried in rotation. \
+                  Run `packetboat status -t FILE` to query all at once";
+    Some(MeshProblem::new(Reach::Node, Severity::Warning, Vec::new(), subject, text, remedy.to_owned()))
 }
 
 /// `a`, `a and b`, or `a, b, c and 2 more`.
 pub(crate) fn named(names: &[impl AsRef<str>]) -> String {
-    let mut shown: Vec<_> = names.iter().take(NAMED_MAX).map(|name| name.as_ref().to_owned()).collect();
-    shown.extend((names.len() > NAMED_MAX).then(|| format!("{} more", names.len() - NAMED_MAX)));
-    let last = shown.pop().unwrap_or_default();
-    if shown.is_empty() { last } else { format!("{} and {last}", shown.join(", ")) }
+    let mut items: Vec<_> = names.iter().take(NAMED_MAX).map(|name| name.as_ref().to_owned()).collect();
+    if names.len() > NAMED_MAX {
+        items.push(format!("{} more", names.len() - NAMED_MAX));
+    }
+
+    let last = items.pop().unwrap_or_default();
+    if items.is_empty() { last } else { format!("{} and {last}", items.join(", ")) }
 }
 
 fn rounded(seconds: u64) -> Rounded {

@@ -50,8 +50,9 @@ struct ListedHost {
 impl ListedHost {
     fn alarms(&self) -> impl Iterator<Item = Alarm> {
         let flags = [("disk", self.disk_free_alarm), ("memory", self.mem_alarm)];
-        let raised = flags.into_iter().filter(|(_, flag)| *flag == Some(true));
-        raised.map(|(resource, _)| Alarm { node: self.host.name.clone(), resource: resource.to_owned() })
+        let raised_flags = flags.into_iter().filter(|(_, flag)| *flag == Some(true));
+        raised_flags
+            .map(|(resource, _)| Alarm { node: self.host.name.clone(), resource: resource.to_owned() })
     }
 }
 
@@ -91,23 +92,30 @@ struct Api<'a> {
     limit: Duration,
 }
 
-/// Tries the addresses of `management` in order. `limit` is the timeout per request.
+/// Tries the addresses of `management` in order. `timeout` is the timeout per request.
 pub(super) async fn ask(
     broker: &ListedBroker,
     management: &Management,
-    limit: Duration,
+    timeout: Duration,
 ) -> Result<BrokerState, NoAnswer> {
-    let closed = |text| NoAnswer { cause: Cause::Closed, text };
     // Only hosts that run surveys need the passcode file.
-    let login = passcode::authorization(Some(&management.login), Some(&management.passcode_file)).await;
-    let login = login.map_err(|error| closed(error.to_string()))?;
-    let headers = Vec::from_iter(login.map(|login| ("authorization", login)));
-    let (tls, mut failure) = (TlsOnce::new(management.tls.clone()), closed(String::new()));
+    let authorization = passcode::authorization(Some(&management.login), Some(&management.passcode_file))
+        .await
+        .map_err(|error| NoAnswer::new(Cause::Closed, error.to_string()))?;
+    let mut headers = Vec::new();
+    if let Some(authorization) = authorization {
+        headers.push(("authorization", authorization));
+    }
+    let tls = TlsOnce::new(management.tls.clone());
+
+    let mut failure = NoAnswer::new(Cause::Closed, String::new());
     for url in &management.urls {
-        match (Api { url, headers: &headers, tls: &tls, limit }).state(broker).await {
+        let api = Api { url, headers: &headers, tls: &tls, limit: timeout };
+        match api.state(broker).await {
             Ok(state) => return Ok(state),
-            Err(why) if failure.cause != Cause::Wrong => failure = why,
-            Err(_) => {}
+            // Keep the first unexpected response, which says more than an unreachable address.
+            Err(_) if failure.cause == Cause::Wrong => {}
+            Err(error) => failure = error,
         }
     }
     Err(failure)
@@ -115,56 +123,72 @@ pub(super) async fn ask(
 
 impl Api<'_> {
     async fn state(&self, broker: &ListedBroker) -> Result<BrokerState, NoAnswer> {
-        let denied = "Write the user's passcode to `passcode_file`, and tag the user: `rabbitmqctl set_user_tags LOGIN monitoring`";
+        let login_remedy = "Write the user's passcode to `passcode_file`, and tag the user: \
+                            `rabbitmqctl set_user_tags LOGIN monitoring`";
         let hosts: Option<Vec<ListedHost>> =
-            self.get("nodes?columns=name,running,disk_free_alarm,mem_alarm", denied).await?;
+            self.get("nodes?columns=name,running,disk_free_alarm,mem_alarm", login_remedy).await?;
         let hosts = hosts.ok_or_else(|| self.wrong("has no /api/nodes; check `urls` under `management`"))?;
-        let alarms = match self.get(ALARMS, denied).await? {
+
+        let alarms = match self.get(ALARMS, login_remedy).await? {
             Some(Health::Ok) => Vec::new(),
             Some(Health::Failed { alarms }) => alarms,
             None => hosts.iter().flat_map(ListedHost::alarms).collect(),
         };
-        let hosts = hosts.into_iter().map(|listed| listed.host).collect();
-        let mut state = BrokerState { hosts, alarms, queues: Vec::new() };
-        let encoded = |text| utf8_percent_encode(text, NON_ALPHANUMERIC);
+
+        let hosts = hosts.into_iter().map(|entry| entry.host).collect();
+        let queues = self.fetch_queues(broker).await?;
+        Ok(BrokerState { hosts, alarms, queues })
+    }
+
+    /// Queries the queues of the mesh, and omits those that do not exist.
+    async fn fetch_queues(&self, broker: &ListedBroker) -> Result<Vec<QueueState>, NoAnswer> {
+        let encode = |text| utf8_percent_encode(text, NON_ALPHANUMERIC);
         let vhost = &broker.vhost;
-        let denied = format!(
+        let login_remedy = format!(
             "Grant access to the queues: `rabbitmqctl set_permissions -p '{vhost}' LOGIN '^$' '^$' '^$'`"
         );
+
+        let mut queues = Vec::new();
         for destination in broker.queues.iter().take(QUEUES_MAX) {
             // RabbitMQ names the queues behind exchanges and topics itself.
             let Some(name) = destination.strip_prefix("/queue/").or(destination.strip_prefix("/amq/queue/"))
             else {
                 continue;
             };
+
             // A destination encodes a slash as `%2F`.
-            let name = encoded(name).to_string().replace("%252F", "%2F");
-            let path = format!("queues/{}/{name}?columns=name,messages,consumers", encoded(vhost));
-            let queue: Option<QueueState> = self.get(&path, &denied).await?;
-            state.queues.extend(queue.map(|queue| QueueState { name: destination.clone(), ..queue }));
+            let name = encode(name).to_string().replace("%252F", "%2F");
+            let path = format!("queues/{}/{name}?columns=name,messages,consumers", encode(vhost));
+
+            if let Some(queue) = self.get::<QueueState>(&path, &login_remedy).await? {
+                queues.push(QueueState { name: destination.clone(), ..queue });
+            }
         }
-        Ok(state)
+        Ok(queues)
     }
 
-    /// Returns `None` for a 404. `denied` is the remedy for a rejected login.
-    async fn get<T: DeserializeOwned>(&self, path: &str, denied: &str) -> Result<Option<T>, NoAnswer> {
+    /// Returns `None` for a 404. `login_remedy` is the remedy for a rejected login.
+    async fn get<T: DeserializeOwned>(&self, path: &str, login_remedy: &str) -> Result<Option<T>, NoAnswer> {
         let url: Uri =
             format!("{}/api/{path}", self.url).parse().map_err(|_| self.wrong("is not a valid address"))?;
-        let has_page: fn(StatusCode) -> bool = match path {
+        let is_expected_status: fn(StatusCode) -> bool = match path {
             ALARMS => |status| status.is_success() || status == StatusCode::SERVICE_UNAVAILABLE,
             _ => |status| status.is_success(),
         };
-        let text = async {
-            let page = Box::pin(Page::open_if(has_page, &url, self.headers, self.limit, self.tls)).await?;
-            page.text(ANSWER_BYTES_MAX, Duration::ZERO).await
+
+        let request = async {
+            let response =
+                Box::pin(Page::open_if(is_expected_status, &url, self.headers, self.limit, self.tls)).await?;
+            response.text(ANSWER_BYTES_MAX, Duration::ZERO).await
         };
-        match text.await {
-            Ok(text) => serde_json::from_str(&text)
+
+        match request.await {
+            Ok(body) => serde_json::from_str(&body)
                 .map(Some)
                 .map_err(|_| self.wrong("did not return a RabbitMQ response")),
             Err(GetError::Status(StatusCode::NOT_FOUND, _)) => Ok(None),
             Err(GetError::Status(StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN, _)) => {
-                Err(self.wrong(&format!("rejected the `management` login. {denied}")))
+                Err(self.wrong(&format!("rejected the `management` login. {login_remedy}")))
             }
             Err(error @ (GetError::Http(_) | GetError::Silent(_))) => Err(NoAnswer {
                 cause: Cause::Unreached,
@@ -174,8 +198,8 @@ impl Api<'_> {
         }
     }
 
-    fn wrong(&self, what: &str) -> NoAnswer {
-        NoAnswer { cause: Cause::Wrong, text: format!("{} {what}", self.url) }
+    fn wrong(&self, description: &str) -> NoAnswer {
+        NoAnswer::new(Cause::Wrong, format!("{} {description}", self.url))
     }
 }
 
@@ -196,19 +220,22 @@ mod tests {
             .route("/api/queues/{vhost}/graphite", get(async || r#"{"messages":7,"consumers":1}"#));
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
+
         let text = format!(
             "mesh: m
 brokers: {{ mq: {{ urls: [stomp://mq], management: {{ urls: 'http://{address}', login: l, passcode_file: /p }} }} }}
 agents: {{ us: {{ forward: {{ to: mq }} }} }}"
         );
-        let roster = Topology::parse(&text).unwrap_or_else(|faults| panic!("{faults}")).roster();
+        let roster = Topology::parse(&text).unwrap_or_else(|errors| panic!("{errors}")).roster();
         let broker = &roster.brokers[0];
         let url = &broker.management.as_ref().unwrap().urls[0];
         let api = Api { url, headers: &[], tls: &TlsOnce::default(), limit: Duration::from_secs(120) };
+
         let state = tokio::select! {
             state = api.state(broker) => state.unwrap(),
             _ = axum::serve(listener, routes).into_future() => unreachable!(),
         };
+
         let name = "/queue/graphite".to_owned();
         assert_eq!(state.queues, [QueueState { name, messages: Some(7), consumers: Some(1) }]);
         let alarms: Vec<_> = state.alarms.iter().map(|alarm| (&*alarm.node, &*alarm.resource)).collect();

@@ -15,7 +15,7 @@ use super::*;
 /// The surveyor of the agent `own`, in a mesh with these additional `agents`.
 fn surveyor(own: &str, agents: &str) -> Surveyor {
     let text = format!("mesh: m\nagents:\n  own: {{ host: own, {own} }}\n{agents}");
-    let mesh = Topology::parse(&text).unwrap_or_else(|faults| panic!("{faults}"));
+    let mesh = Topology::parse(&text).unwrap_or_else(|errors| panic!("{errors}"));
     SurveyHistory::default().surveyor(&mesh.view("own"), "own", &mesh.agents[0].client_tls, &Clock::system())
 }
 
@@ -28,11 +28,11 @@ fn port() -> (TcpSocket, SocketAddr) {
 }
 
 async fn mesh(surveyor: &Surveyor, surveys: &AtomicUsize) -> Value {
-    let own = async {
+    let own_status = async {
         surveys.fetch_add(1, Ordering::Relaxed);
         Ok::<_, Infallible>(Status::default())
     };
-    serde_json::from_slice(&surveyor.page(own).await.unwrap()).unwrap()
+    serde_json::from_slice(&surveyor.page(own_status).await.unwrap()).unwrap()
 }
 
 fn count(mesh: &Value, state: &str) -> usize {
@@ -41,9 +41,12 @@ fn count(mesh: &Value, state: &str) -> usize {
 
 #[tokio::test(start_paused = true)]
 async fn all_browsers_share_a_survey_for_a_moment() {
-    let (surveyor, surveys) = (surveyor("", ""), AtomicUsize::new(0));
+    let surveyor = surveyor("", "");
+    let surveys = AtomicUsize::new(0);
+
     join_all((0..100).map(|_| mesh(&surveyor, &surveys))).await;
     assert_eq!(surveys.load(Ordering::Relaxed), 1);
+
     tokio::time::advance(SHARED_FOR).await;
     mesh(&surveyor, &surveys).await;
     assert_eq!(surveys.load(Ordering::Relaxed), 2);
@@ -55,11 +58,12 @@ async fn a_refusal_on_loopback_counts_only_for_local_nodes() {
     let agent =
         |name, host| format!("  {name}: {{ {host} listen: {{ unix: /run/{name}, http: '{address}' }} }}\n");
     let agents = [agent("near", "host: own,"), agent("far", "host: far,"), agent("nameless", "")].concat();
+
     let mesh = mesh(&surveyor("", &agents), &AtomicUsize::new(0)).await;
-    assert_eq!(
-        (&mesh["nodes"][0]["name"], count(&mesh, "dead"), count(&mesh, "unknown")),
-        (&"near".into(), 1, 2)
-    );
+
+    assert_eq!(mesh["nodes"][0]["name"], "near");
+    assert_eq!(count(&mesh, "dead"), 1);
+    assert_eq!(count(&mesh, "unknown"), 2);
 }
 
 #[tokio::test(start_paused = true)]
@@ -71,27 +75,41 @@ async fn a_survey_of_nodes_that_hang_ends_and_the_nodes_take_turns() {
     let own = surveyor.roster.members[0].clone();
     let member = |number| Member { name: format!("n{number}"), http: Some(address), ..own.clone() };
     surveyor.roster.members.extend((0..NODES).map(member));
-    let (surveys, mut skipped) = (AtomicUsize::new(0), Vec::new());
-    while skipped.last() != Some(&0) {
-        let begun = Instant::now();
+
+    let surveys = AtomicUsize::new(0);
+    let mut skipped_counts = Vec::new();
+    while skipped_counts.last() != Some(&0) {
+        let started_at = Instant::now();
         let mesh = mesh(&surveyor, &surveys).await;
-        assert!(begun.elapsed() <= SURVEY_TIME);
-        let left = mesh["nodes"].to_string().matches("timed out before querying it").count();
-        assert!(skipped.last().is_none_or(|before| left < *before), "{skipped:?}, then {left}");
-        assert!(left == 0 || mesh["problem_count"] != 0, "nodes that were not queried are a problem");
-        skipped.push(left);
+        assert!(started_at.elapsed() <= SURVEY_TIME);
+
+        let skipped_count = mesh["nodes"].to_string().matches("timed out before querying it").count();
+        assert!(
+            skipped_counts.last().is_none_or(|previous| skipped_count < *previous),
+            "{skipped_counts:?}, then {skipped_count}"
+        );
+        assert!(
+            skipped_count == 0 || mesh["problem_count"] != 0,
+            "nodes that were not queried are a problem"
+        );
+
+        skipped_counts.push(skipped_count);
         tokio::time::advance(SHARED_FOR).await;
     }
-    assert!(skipped.len() > 1, "all nodes were queried at once");
+
+    assert!(skipped_counts.len() > 1, "all nodes were queried at once");
 }
 
 #[test]
 fn a_node_with_open_endpoints_presents_no_certificate() {
-    let shows = |listener: &str, more: &str| {
+    let presents_certificate = |listener: &str, extra_tls_settings: &str| {
         let mut own = "open: true, tls: { cert: /c, key: /k".to_owned();
-        write!(own, "{more} }}, listen: {{ unix: /run/a, {listener} }}").unwrap();
+        write!(own, "{extra_tls_settings} }}, listen: {{ unix: /run/a, {listener} }}").unwrap();
         surveyor(&own, "").tls.identity.is_some()
     };
-    assert!(shows("http: 127.0.0.1:1", "") && shows("https: 0.0.0.0:1", ", client_ca: /ca"));
-    assert!(!shows("http: 0.0.0.0:1", "") && !shows("https: 0.0.0.0:1", ""));
+
+    assert!(presents_certificate("http: 127.0.0.1:1", ""));
+    assert!(presents_certificate("https: 0.0.0.0:1", ", client_ca: /ca"));
+    assert!(!presents_certificate("http: 0.0.0.0:1", ""));
+    assert!(!presents_certificate("https: 0.0.0.0:1", ""));
 }

@@ -12,7 +12,7 @@ use crate::status::problems::{Severity, foreign};
 use crate::status::{NodeKind, cut};
 use crate::survey::digest::LinkFigures;
 use crate::survey::fetch::Cause;
-use crate::survey::rabbitmq::QueueState;
+use crate::survey::rabbitmq::{BrokerState, QueueState};
 use crate::survey::seen::Seen;
 
 const HOST_CHARS_MAX: usize = 128;
@@ -23,179 +23,235 @@ const ALARMS: [(&str, &str); 2] =
 /// The links that lead to a broker, each with its node.
 type Links<'a> = Vec<(&'a NodeShown, &'a LinkFigures)>;
 
+/// What a survey knows about one queue of a broker or an agent.
+#[derive(Default)]
+struct SurveyedQueue<'a> {
+    /// The nodes that should drain the queue, according to the topology.
+    readers: Vec<(&'a Member, &'a NodeShown)>,
+    /// The statistics from the management API.
+    stats: Option<&'a QueueState>,
+}
+
 /// Appends the brokers to `nodes`, which contains the members in roster order.
-pub(super) fn judge(seen: &Seen<'_>, nodes: &mut Vec<NodeShown>, problems: &mut Vec<MeshProblem>) {
-    let mut found = undrained(seen, nodes);
+pub(super) fn judge(results: &Seen<'_>, nodes: &mut Vec<NodeShown>, problems: &mut Vec<MeshProblem>) {
+    let mut new_problems = undrained(results, nodes);
+
     // The queue's problem already covers the nodes that are down.
-    let named: HashSet<_> = found.iter().flat_map(|it| &it.nodes).collect();
-    problems.retain(|it| {
-        !(it.reach == Reach::Node
-            && it.problem.severity == Severity::Critical
-            && named.contains(&it.nodes[0]))
+    let covered_nodes: HashSet<_> = new_problems.iter().flat_map(|problem| &problem.nodes).collect();
+    problems.retain(|entry| {
+        let is_node_down = entry.reach == Reach::Node && entry.problem.severity == Severity::Critical;
+        !(is_node_down && covered_nodes.contains(&entry.nodes[0]))
     });
-    let mut links: HashMap<&str, Links<'_>> = HashMap::new();
-    for (node, link) in nodes.iter().flat_map(|node| node.figures.links.iter().map(move |link| (node, link)))
-    {
-        links.entry(&link.node).or_default().push((node, link));
-    }
-    let mut brokers = Vec::new();
-    for broker in &seen.roster.brokers {
-        let mut shown = by_its_links(broker, links.remove(&*broker.name).unwrap_or_default());
-        found.extend(by_its_management(&mut shown, broker, seen));
-        let own =
-            found.iter().filter(|it| it.nodes.contains(&broker.name)).min_by_key(|it| it.problem.severity);
-        if let Some(own) = own.filter(|own| Level::from(own.problem.severity) <= shown.level) {
-            let level = Level::from(own.problem.severity);
-            shown.is(level, NodeState::Rated(level), own.problem.text.clone());
+
+    let mut links_by_remote: HashMap<&str, Links<'_>> = HashMap::new();
+    for node in nodes.iter() {
+        for link in &node.figures.links {
+            links_by_remote.entry(&link.node).or_default().push((node, link));
         }
-        brokers.push(shown);
     }
+
+    let mut brokers = Vec::new();
+    for broker in &results.roster.brokers {
+        let links = links_by_remote.remove(broker.name.as_str()).unwrap_or_default();
+        let mut view = by_its_links(broker, links);
+        new_problems.extend(by_its_management(&mut view, broker, results));
+
+        let worst_problem = new_problems
+            .iter()
+            .filter(|entry| entry.nodes.contains(&broker.name))
+            .map(|entry| &entry.problem)
+            .min_by_key(|problem| problem.severity);
+        if let Some(problem) = worst_problem {
+            let level = Level::from(problem.severity);
+            if level <= view.level {
+                view.set_level(level, problem.text.clone());
+            }
+        }
+        brokers.push(view);
+    }
+
     nodes.extend(brokers);
-    problems.extend(found);
+    problems.extend(new_problems);
 }
 
 /// Rates a broker by the links that connect to it.
 fn by_its_links(broker: &ListedBroker, links: Links<'_>) -> NodeShown {
-    let mut shown = NodeShown::unknown(&broker.name, NodeKind::Broker);
-    let up = links.iter().filter(|(_, link)| link.state == LinkState::Up).count();
-    // A consumer's link also fails when its database does.
-    let is_broken = |(node, link): &&(&NodeShown, &LinkFigures)| {
-        node.kind == NodeKind::Agent && node.level < Level::Unknown && link.state.is_failing()
-    };
-    let broken: Vec<_> = links.iter().filter(is_broken).collect();
-    let is_up_for_agents =
-        links.iter().any(|(node, link)| node.kind == NodeKind::Agent && link.state == LinkState::Up);
-    match broken.iter().min_by_key(|(node, _)| node.level) {
-        Some((node, link)) if up == 0 || (link.state != LinkState::Down && !is_up_for_agents) => {
-            let what =
+    let up_count = links.iter().filter(|(_, link)| link.state == LinkState::Up).count();
+
+    // Only agents count, because a consumer's link also fails when its database does.
+    let agent_links: Vec<_> = links.iter().filter(|(node, _)| node.kind == NodeKind::Agent).collect();
+    let is_up_for_agents = agent_links.iter().any(|(_, link)| link.state == LinkState::Up);
+    let worst_failure = agent_links
+        .iter()
+        .filter(|(node, link)| node.level < Level::Unknown && link.state.is_failing())
+        .min_by_key(|(node, _)| node.level);
+
+    let mut view = NodeShown::unknown(&broker.name, NodeKind::Broker);
+    if let Some((node, link)) = worst_failure {
+        let blocks_agents = link.state != LinkState::Down && !is_up_for_agents;
+        if up_count == 0 || blocks_agents {
+            let description =
                 format!("no agent can deliver to it: link {} of {} is {}", link.name, node.name, link.state);
-            shown.is(node.level, NodeState::Rated(node.level), what);
+            view.set_level(node.level, description);
+            return view;
         }
-        _ if up > 0 => {
-            shown.is(Level::Ok, NodeState::Heard, format!("{up} of {} links to it are up", links.len()))
-        }
-        _ => shown.what = "no responding node has a working link to it".to_owned(),
     }
-    shown
+
+    if up_count > 0 {
+        view.is(Level::Ok, NodeState::Heard, format!("{up_count} of {} links to it are up", links.len()));
+    } else {
+        view.what = "no responding node has a working link to it".to_owned();
+    }
+    view
 }
 
 /// Adds the data from the management API.
-fn by_its_management(shown: &mut NodeShown, broker: &ListedBroker, seen: &Seen<'_>) -> Vec<MeshProblem> {
-    let problem = |reach, severity, text: String, remedy: String| {
-        MeshProblem::new(reach, severity, &broker.name, [format!("broker {}", broker.name), text, remedy])
-    };
+fn by_its_management(view: &mut NodeShown, broker: &ListedBroker, results: &Seen<'_>) -> Vec<MeshProblem> {
     let Some(management) = &broker.management else { return Vec::new() };
-    let state = match seen.brokers.get(&*broker.name) {
-        Some(Ok(state)) => state,
-        Some(Err(why)) if why.cause == Cause::Wrong => {
-            let remedy = why.text.replace("LOGIN", &format!("'{}'", management.login));
-            return vec![problem(
-                Reach::Node,
-                Severity::Warning,
-                "its queues cannot be read".to_owned(),
-                remedy,
-            )];
+
+    let failure_reason = match results.brokers.get(broker.name.as_str()) {
+        Some(Ok(state)) => {
+            view.answers = true;
+            view.queues = state.queues.clone();
+            if view.level >= Level::Unknown {
+                view.set_level(Level::Ok, String::new());
+            }
+            return cluster_problems(broker, state);
         }
-        failure => {
-            let why = failure.and_then(|it| it.as_ref().err()).map_or("timed out", |why| &why.text);
-            shown.what += &format!("; queue state unknown: {why}");
-            return Vec::new();
+        Some(Err(error)) if error.cause == Cause::Wrong => {
+            let text = "its queues cannot be read".to_owned();
+            let remedy = error.text.replace("LOGIN", &format!("'{}'", management.login));
+            return vec![broker_problem(broker, Reach::Node, Severity::Warning, text, remedy)];
         }
+        Some(Err(error)) => error.text.as_str(),
+        None => "timed out",
     };
-    (shown.answers, shown.queues) = (true, state.queues.clone());
-    if shown.level >= Level::Unknown {
-        shown.is(Level::Ok, NodeState::Rated(Level::Ok), String::new());
-    }
-    let hosts = |names: Vec<&str>| {
-        let names: Vec<_> = names.into_iter().map(|name| foreign(&cut(name, HOST_CHARS_MAX))).collect();
-        (!names.is_empty()).then(|| named(&names))
-    };
-    let alarm = |(resource, remedy): (&str, &str)| {
+
+    view.what += &format!("; queue state unknown: {failure_reason}");
+    Vec::new()
+}
+
+/// The problems for the alarms and the stopped hosts of a cluster.
+fn cluster_problems(broker: &ListedBroker, state: &BrokerState) -> Vec<MeshProblem> {
+    let mut problems = Vec::new();
+
+    for (resource, remedy) in ALARMS {
         let alarms = state.alarms.iter().filter(|alarm| alarm.resource.starts_with(resource));
-        let hosts = hosts(alarms.map(|alarm| &*alarm.node).collect())?;
+        let Some(hosts) = format_hosts(alarms.map(|alarm| alarm.node.as_str())) else { continue };
+
+        let text = format!("{resource} alarm on {hosts}: not accepting metrics");
         let remedy = format!(
             "{remedy}; `rabbitmq-diagnostics status` shows the limit. The agents spool their metrics in the meantime"
         );
-        let text = format!("{resource} alarm on {hosts}: not accepting metrics");
-        Some(problem(Reach::Queue, Severity::Critical, text, remedy))
-    };
-    let stopped = state.hosts.iter().filter(|host| host.running == Some(false));
-    let stopped = hosts(stopped.map(|host| &*host.name).collect()).map(|hosts| {
+        problems.push(broker_problem(broker, Reach::Queue, Severity::Critical, text, remedy));
+    }
+
+    let stopped_hosts = state.hosts.iter().filter(|host| host.running == Some(false));
+    if let Some(hosts) = format_hosts(stopped_hosts.map(|host| host.name.as_str())) {
+        let text = format!("the cluster is running without {hosts}");
         let remedy = "Run `systemctl start rabbitmq-server` there".to_owned();
-        problem(Reach::Node, Severity::Warning, format!("the cluster is running without {hosts}"), remedy)
-    });
-    ALARMS.into_iter().filter_map(alarm).chain(stopped).collect()
+        problems.push(broker_problem(broker, Reach::Node, Severity::Warning, text, remedy));
+    }
+
+    problems
+}
+
+fn broker_problem(
+    broker: &ListedBroker,
+    scope: Reach,
+    severity: Severity,
+    text: String,
+    remedy: String,
+) -> MeshProblem {
+    let subject = format!("broker {}", broker.name);
+    MeshProblem::new(scope, severity, vec![broker.name.clone()], subject, text, remedy)
+}
+
+/// Formats untrusted host names as a list. `None` if there are none.
+fn format_hosts<'a>(names: impl Iterator<Item = &'a str>) -> Option<String> {
+    let names: Vec<_> = names.map(|name| foreign(&cut(name, HOST_CHARS_MAX))).collect();
+    if names.is_empty() { None } else { Some(named(&names)) }
 }
 
 /// The broker and agent queues that are not being consumed.
-fn undrained(seen: &Seen<'_>, nodes: &[NodeShown]) -> Vec<MeshProblem> {
-    let mut queues: BTreeMap<(&str, &str), (Vec<_>, Option<&QueueState>)> = BTreeMap::new();
-    for (member, shown) in seen.roster.members.iter().zip(nodes) {
-        for (from, queue) in &member.fetches {
-            queues.entry((from, queue)).or_default().0.push((member, shown));
+fn undrained(results: &Seen<'_>, nodes: &[NodeShown]) -> Vec<MeshProblem> {
+    // Keyed by the node that owns the queue, and by the queue name.
+    let mut queues: BTreeMap<(&str, &str), SurveyedQueue<'_>> = BTreeMap::new();
+    for (member, view) in results.roster.members.iter().zip(nodes) {
+        for (owner, queue_name) in &member.fetches {
+            queues.entry((owner, queue_name)).or_default().readers.push((member, view));
         }
     }
-    for (broker, state) in &seen.brokers {
-        for queue in state.iter().flat_map(|state| &state.queues) {
-            queues.entry((broker, &queue.name)).or_default().1 = Some(queue);
+    for (broker, response) in &results.brokers {
+        let Ok(state) = response else { continue };
+        for stats in &state.queues {
+            queues.entry((broker, &stats.name)).or_default().stats = Some(stats);
         }
     }
-    let judge = |((from, queue), (fetchers, state)): ((&str, &str), (Vec<_>, _))| {
-        of_queue(from, queue, &fetchers, state)
-    };
-    let mut found: Vec<_> = queues.into_iter().filter_map(judge).collect();
-    for MeshProblem { problem, nodes, .. } in &mut found {
-        let readers = nodes.iter().filter_map(|name| seen.nodes.get(&**name));
-        problem.since_ms = readers.max_by_key(|node| node.lost_since).and_then(|last| last.failed_at);
+
+    let mut problems = Vec::new();
+    for ((owner, queue_name), queue) in queues {
+        let Some(mut outage) = of_queue(owner, queue_name, &queue) else { continue };
+
+        // The outage began when the last reader was lost. A reader without such a time sorts first.
+        let readers = outage.nodes.iter().filter_map(|name| results.nodes.get(name.as_str()));
+        let last_reader = readers.max_by_key(|node| node.lost_since);
+        outage.problem.since_ms = last_reader.and_then(|node| node.failed_at);
+        problems.push(outage);
     }
-    found
+    problems
 }
 
-/// The problem of one queue at the node `from`, which `fetchers` should drain.
-fn of_queue(
-    from: &str,
-    queue: &str,
-    fetchers: &[(&Member, &NodeShown)],
-    state: Option<&QueueState>,
-) -> Option<MeshProblem> {
-    let (messages, consumers) = state.map_or((None, None), |state| (state.messages, state.consumers));
-    let waiting = match messages {
-        None | Some(0) => String::new(),
-        Some(1) => "; 1 message waiting".to_owned(),
-        Some(messages) => format!("; {} messages waiting", grouped(messages)),
-    };
-    let is_left = consumers == Some(0) && !waiting.is_empty();
-    let commands = |verb: &str| {
-        let command = |(member, _): &(&Member, _)| {
-            format!("On {}, run `systemctl {verb} {}`", host(member), unit(member))
-        };
-        fetchers.iter().take(NAMED_MAX).map(command).collect::<Vec<_>>().join(". ")
-    };
-    let no_consumer = format!("{from} has no consumer");
-    let (severity, subject, remedy) = if fetchers.is_empty() {
+/// The problem of one queue at the node `owner`, if nothing is consuming it.
+fn of_queue(owner: &str, queue_name: &str, queue: &SurveyedQueue<'_>) -> Option<MeshProblem> {
+    let readers = &queue.readers;
+    let messages = queue.stats.and_then(|stats| stats.messages).unwrap_or(0);
+    let consumers = queue.stats.and_then(|stats| stats.consumers);
+    let is_abandoned = consumers == Some(0) && messages > 0;
+
+    let no_consumer = format!("{owner} has no consumer");
+    let (severity, subject, remedy) = if readers.is_empty() {
+        if !is_abandoned {
+            return None;
+        }
         let remedy = "Start the program that reads it, or add a consumer to the topology".to_owned();
-        is_left.then_some((Severity::Warning, no_consumer, remedy))?
-    } else if fetchers.iter().all(|(member, node)| member.is_consumer && node.is_gone()) {
-        let is_dead = fetchers.iter().all(|(_, node)| node.state == NodeState::Dead);
-        let who = match fetchers.len() {
-            1 => format!("the only consumer of {from} is"),
-            2 => format!("both consumers of {from} are"),
-            all => format!("all {all} consumers of {from} are"),
+        (Severity::Warning, no_consumer, remedy)
+    } else if readers.iter().all(|(member, node)| member.is_consumer && node.is_gone()) {
+        let prefix = match readers.len() {
+            1 => format!("the only consumer of {owner} is"),
+            2 => format!("both consumers of {owner} are"),
+            count => format!("all {count} consumers of {owner} are"),
         };
-        let (state, verb) = if is_dead { ("dead", "start") } else { ("gone", "status") };
-        (Severity::Critical, format!("{who} {state}"), commands(verb))
-    } else if is_left && fetchers.iter().all(|(_, node)| !node.answers) {
+        if readers.iter().all(|(_, node)| node.state == NodeState::Dead) {
+            (Severity::Critical, format!("{prefix} dead"), systemctl_remedy(readers, "start"))
+        } else {
+            (Severity::Critical, format!("{prefix} gone"), systemctl_remedy(readers, "status"))
+        }
+    } else if is_abandoned && readers.iter().all(|(_, node)| !node.answers) {
         // A responding node reports its own reason for not consuming.
-        (Severity::Critical, no_consumer, commands("status"))
+        (Severity::Critical, no_consumer, systemctl_remedy(readers, "status"))
     } else {
         return None;
     };
-    let mut found = MeshProblem::new(
-        Reach::Queue,
-        severity,
-        from,
-        [subject, format!("nothing is consuming {queue}{waiting}"), remedy],
-    );
-    found.nodes.splice(0..0, fetchers.iter().map(|(member, _)| member.name.clone()));
-    Some(found)
+
+    let backlog = match messages {
+        0 => String::new(),
+        1 => "; 1 message waiting".to_owned(),
+        _ => format!("; {} messages waiting", grouped(messages)),
+    };
+    let text = format!("nothing is consuming {queue_name}{backlog}");
+
+    let mut nodes: Vec<_> = readers.iter().map(|(member, _)| member.name.clone()).collect();
+    nodes.push(owner.to_owned());
+    Some(MeshProblem::new(Reach::Queue, severity, nodes, subject, text, remedy))
+}
+
+/// The instructions to run `systemctl` with this `verb` for the first few `readers`.
+fn systemctl_remedy(readers: &[(&Member, &NodeShown)], verb: &str) -> String {
+    let instructions: Vec<_> = readers
+        .iter()
+        .take(NAMED_MAX)
+        .map(|(member, _)| format!("On {}, run `systemctl {verb} {}`", host(member), unit(member)))
+        .collect();
+    instructions.join(". ")
 }

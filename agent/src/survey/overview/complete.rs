@@ -7,8 +7,7 @@ use forwarder::Wall;
 use serde::Serialize;
 
 use super::NodeShown;
-use crate::delivery::watermark::CompleteShown;
-use crate::survey::seen::Seen;
+use crate::survey::seen::{Seen, SeenNode};
 
 /// A site's watermark in one database.
 #[derive(Debug, Clone, Serialize)]
@@ -21,38 +20,59 @@ pub(crate) struct CompleteIn {
     pub(crate) waits_for: Option<String>,
 }
 
+impl CompleteIn {
+    /// Whether this watermark is later than `other`. Any known watermark is later than an unknown one.
+    fn is_later_than(&self, other: &Self) -> bool {
+        match (self.until_ms, other.until_ms) {
+            (None, _) => false,
+            (Some(_), None) => true,
+            (Some(until), Some(other_until)) => until > other_until,
+        }
+    }
+}
+
 /// Sets each site's watermarks, earliest first.
-pub(super) fn judge(seen: &Seen<'_>, nodes: &mut [NodeShown], now: Wall) {
+pub(super) fn judge(results: &Seen<'_>, nodes: &mut [NodeShown], now: Wall) {
     // By origin, database and writer.
     let mut sites = HashMap::<&str, BTreeMap<&str, BTreeMap<&str, CompleteIn>>>::new();
-    for writer in &seen.roster.members {
-        let node = &seen.nodes[&*writer.name];
-        for ((origin, database), CompleteShown { until_ms: until, waits_for, .. }) in &node.complete {
-            let untold = || match node.answer {
-                Ok(_) => {
-                    format!(
-                        "{} reports no watermark; it runs an older release or a different topology",
-                        writer.name
-                    )
-                }
-                Err(_) => format!("{} writes its metrics but cannot be queried", writer.name),
+
+    for writer in &results.roster.members {
+        let node = &results.nodes[&*writer.name];
+        let group = writer.consumer_group.as_ref().unwrap_or(&writer.name);
+
+        for ((origin, database), report) in &node.complete {
+            let mut waits_for = report.waits_for.clone();
+            if waits_for.is_none() && report.until_ms.is_none() {
+                waits_for = Some(explain_missing_watermark(&writer.name, node));
+            }
+            let watermark = CompleteIn {
+                database: database.clone(),
+                until_ms: report.until_ms,
+                behind_seconds: report.until_ms.map(|until| now.since(until).as_secs()),
+                waits_for,
             };
-            let waits_for = waits_for.clone().or_else(|| until.is_none().then(untold));
-            let behind_seconds = until.map(|until| now.since(until).as_secs());
-            let time = CompleteIn { database: database.clone(), until_ms: *until, behind_seconds, waits_for };
+
             let writers = sites.entry(origin).or_default().entry(database).or_default();
-            let latest = writers
-                .entry(writer.consumer_group.as_ref().unwrap_or(&writer.name))
-                .or_insert_with(|| time.clone());
-            if time.until_ms > latest.until_ms {
-                *latest = time;
+            if writers.get(group.as_str()).is_none_or(|latest| watermark.is_later_than(latest)) {
+                writers.insert(group, watermark);
             }
         }
     }
+
     for node in nodes {
         let databases = sites.remove(&*node.name).unwrap_or_default().into_values();
-        node.complete =
-            databases.filter_map(|writers| writers.into_values().min_by_key(|time| time.until_ms)).collect();
-        node.complete.sort_by_key(|time| time.until_ms);
+
+        // An unknown watermark sorts first, so one writer without a watermark makes the minimum unknown.
+        node.complete = databases
+            .filter_map(|writers| writers.into_values().min_by_key(|watermark| watermark.until_ms))
+            .collect();
+        node.complete.sort_by_key(|watermark| watermark.until_ms);
+    }
+}
+
+fn explain_missing_watermark(writer: &str, node: &SeenNode) -> String {
+    match node.answer {
+        Ok(_) => format!("{writer} reports no watermark; it runs an older release or a different topology"),
+        Err(_) => format!("{writer} writes its metrics but cannot be queried"),
     }
 }

@@ -11,47 +11,73 @@ use crate::status::problems::{Severity, Subject, Tense};
 /// Merges the problems that cut all writers off from a database into one critical problem. `problems` is sorted worst
 /// first.
 pub(super) fn judge(nodes: &mut [NodeShown], problems: &mut Vec<MeshProblem>) {
-    let mut writers = BTreeMap::<ListedDatabase, Vec<usize>>::new();
-    for (place, node) in nodes.iter().enumerate() {
-        node.writes_to.iter().for_each(|database| writers.entry(database.clone()).or_default().push(place));
+    let mut writers_by_database: BTreeMap<ListedDatabase, Vec<usize>> = BTreeMap::new();
+    for (index, node) in nodes.iter().enumerate() {
+        for database in &node.writes_to {
+            writers_by_database.entry(database.clone()).or_default().push(index);
+        }
     }
-    for (ListedDatabase { kind, name }, places) in writers {
-        let all = || places.iter().map(|&place| &nodes[place]);
-        let is_cut_off =
-            |node: &NodeShown| node.is_gone() || node.figures.unreached_databases.contains(&name);
+
+    for (database, writer_indexes) in writers_by_database {
+        let writers: Vec<_> = writer_indexes.iter().map(|&index| &nodes[index]).collect();
+        let is_cut_off = writers
+            .iter()
+            .all(|node| node.is_gone() || node.figures.unreached_databases.contains(&database.name));
         // If all writers are consumers that are down, their queue's problem already reports it.
-        if !all().all(is_cut_off) || all().all(|node| node.is_gone() && node.kind == NodeKind::Consumer) {
+        let is_queue_problem = writers.iter().all(|node| node.is_gone() && node.kind == NodeKind::Consumer);
+        if !is_cut_off || is_queue_problem {
             continue;
         }
-        let mut causes = problems.extract_if(.., |it| all().any(|node| keeps_from(it, node, &name)));
-        let Some(mut first) = causes.next() else { continue };
-        let more = causes.count();
-        let node = if first.reach == Reach::Part { format!("{}, ", first.nodes[0]) } else { String::new() };
-        let problem = &mut first.problem;
-        problem.text = format!("{node}{}: {}", problem.subject, problem.text);
-        problem.text +=
-            &if more > 0 { format!("; {more} more of its links or writers failing") } else { String::new() };
-        problem.subject = Subject::Other(format!("no metric reaches {kind} {name}"));
-        problem.severity = Severity::Critical;
-        let names = all().map(|node| node.name.clone()).collect();
-        problems.push(MeshProblem { nodes: names, reach: Reach::Database, ..first });
-        for place in places {
-            let node = &mut nodes[place];
+
+        let causes = problems
+            .extract_if(.., |problem| writers.iter().any(|node| keeps_from(problem, node, &database.name)))
+            .collect();
+        let Some(outage) = merge_causes(causes, &database, &writers) else { continue };
+        problems.push(outage);
+
+        for index in writer_indexes {
+            let node = &mut nodes[index];
             if node.answers {
-                (node.level, node.state) = (Level::Critical, NodeState::Rated(Level::Critical));
+                node.level = Level::Critical;
+                node.state = NodeState::Rated(Level::Critical);
             }
         }
     }
 }
 
+/// Builds the problem of a `database` from the first of its `causes`. `None` if there is no cause.
+fn merge_causes(
+    causes: Vec<MeshProblem>,
+    database: &ListedDatabase,
+    writers: &[&NodeShown],
+) -> Option<MeshProblem> {
+    let mut causes = causes.into_iter();
+    let MeshProblem { mut problem, nodes, reach: scope } = causes.next()?;
+    let other_causes = causes.len();
+
+    let node_prefix = if scope == Reach::Part { format!("{}, ", nodes[0]) } else { String::new() };
+    problem.text = format!("{node_prefix}{}: {}", problem.subject, problem.text);
+    if other_causes > 0 {
+        problem.text += &format!("; {other_causes} more of its links or writers failing");
+    }
+    problem.subject = Subject::Other(format!("no metric reaches {} {}", database.kind, database.name));
+    problem.severity = Severity::Critical;
+
+    let writer_names = writers.iter().map(|node| node.name.clone()).collect();
+    Some(MeshProblem { problem, nodes: writer_names, reach: Reach::Database })
+}
+
 /// Whether `problem` explains why `node` is not writing to `database`.
 fn keeps_from(problem: &MeshProblem, node: &NodeShown, database: &String) -> bool {
-    let leads_there = |link: &str| {
-        node.figures.links.iter().any(|it| it.name == link && it.database_name.as_ref() == Some(database))
-    };
-    problem.nodes == [&*node.name]
-        && match (&problem.problem.subject, problem.problem.tense) {
-            (Subject::Link(link), Tense::Present) => leads_there(link),
-            _ => problem.reach == Reach::Node,
+    if problem.nodes != [node.name.as_str()] {
+        return false;
+    }
+
+    match (&problem.problem.subject, problem.problem.tense) {
+        (Subject::Link(name), Tense::Present) => {
+            let links = &node.figures.links;
+            links.iter().any(|link| link.name == *name && link.database_name.as_ref() == Some(database))
         }
+        _ => problem.reach == Reach::Node,
+    }
 }

@@ -21,183 +21,242 @@ use crate::survey::seen::{Heard, Seen, SeenNode};
 const CRITICAL_AFTER_SECONDS: u64 = 120;
 
 /// Returns all members in roster order, and their problems.
-pub(super) fn judge(seen: &Seen<'_>, now: Wall) -> (Vec<NodeShown>, Vec<MeshProblem>) {
-    let (mut nodes, mut problems, blame) = (Vec::new(), Vec::new(), Blame::of(seen, now));
-    for member in &seen.roster.members {
-        let mut shown = NodeShown {
+pub(super) fn judge(results: &Seen<'_>, now: Wall) -> (Vec<NodeShown>, Vec<MeshProblem>) {
+    let causes = Blame::of(results, now);
+    let mut nodes = Vec::new();
+    let mut problems = Vec::new();
+
+    for member in &results.roster.members {
+        let kind = if member.is_consumer { NodeKind::Consumer } else { NodeKind::Agent };
+        let mut view = NodeShown {
             region: member.region.clone(),
             sends_to: member.sends_to.to_vec(),
             fetches_from: member.fetches.iter().map(|(from, _)| from.clone()).collect(),
             writes_to: member.writes_to.to_vec(),
-            ..NodeShown::unknown(
-                &member.name,
-                if member.is_consumer { NodeKind::Consumer } else { NodeKind::Agent },
-            )
+            ..NodeShown::unknown(&member.name, kind)
         };
-        let node = &seen.nodes[&*member.name];
+
+        let node = &results.nodes[&*member.name];
         match &node.answer {
-            Ok(digest) => problems.extend(answered(&mut shown, digest, &blame)),
-            Err(why) => problems.extend(unanswered(&mut shown, member, node, why, now)),
+            Ok(summary) => problems.extend(answered(&mut view, summary, &causes)),
+            Err(error) => problems.extend(unanswered(&mut view, member, node, error, now)),
         }
-        nodes.push(shown);
+        nodes.push(view);
     }
+
     (nodes, problems)
 }
 
-fn answered(shown: &mut NodeShown, digest: &Digest, blame: &Blame<'_>) -> Vec<MeshProblem> {
-    let has_link =
-        |is_meant: fn(LinkState) -> bool| digest.figures.links.iter().any(|link| is_meant(link.state));
-    (shown.answers, shown.figures) = (true, digest.figures.clone());
-    let mut problems = rate(shown, blame.problems(&shown.name, digest));
-    match shown.level {
-        Level::Ok if has_link(LinkState::is_failing) => {
-            (shown.level, shown.state) = (Level::Unknown, NodeState::Connecting)
+/// Rates a node by the status that it returned. Returns the problems that no other node explains.
+fn answered(view: &mut NodeShown, summary: &Digest, causes: &Blame<'_>) -> Vec<MeshProblem> {
+    view.answers = true;
+    view.figures = summary.figures.clone();
+    let mut problems = rate(view, causes.problems(&view.name, summary));
+
+    if view.level == Level::Ok {
+        let links = &summary.figures.links;
+        if links.iter().any(|link| link.state.is_failing()) {
+            view.level = Level::Unknown;
+            view.state = NodeState::Connecting;
+        } else if summary.figures.draining_since_ms.is_some() {
+            view.state = NodeState::Draining;
+        } else if links.iter().any(|link| link.state == LinkState::Paused) {
+            view.state = NodeState::Paused;
         }
-        Level::Ok if digest.figures.draining_since_ms.is_some() => shown.state = NodeState::Draining,
-        Level::Ok if has_link(|state| state == LinkState::Paused) => shown.state = NodeState::Paused,
-        _ => {}
     }
-    problems.retain(|it| {
-        !blame.is_caused_by_certificate(&it.problem, digest) && !blame.leads_to_dead(&it.problem, digest)
+
+    // These problems count towards the node's level, but only their cause is listed.
+    problems.retain(|MeshProblem { problem, .. }| {
+        !causes.is_caused_by_certificate(problem, summary) && !causes.leads_to_dead(problem, summary)
     });
     problems
 }
 
-/// Rates a node by its `own` problems, which are sorted worst first. Returns the problems that require action.
-fn rate(shown: &mut NodeShown, own: Vec<Problem>) -> Vec<MeshProblem> {
-    let level = own.first().map_or(Level::Ok, |problem| problem.severity.into());
-    let what = own.first().map(|Problem { subject, text, .. }| match own.len() {
+/// Rates a node by its own `problems`, which are sorted worst first. Returns the problems that require action.
+fn rate(view: &mut NodeShown, problems: Vec<Problem>) -> Vec<MeshProblem> {
+    let Some(Problem { severity, subject, text, .. }) = problems.first() else {
+        view.set_level(Level::Ok, String::new());
+        return Vec::new();
+    };
+
+    let description = match problems.len() {
         1 => format!("{subject}: {text}"),
-        all => format!("(1 of {all}) {subject}: {text}"),
-    });
-    shown.is(level, NodeState::Rated(level), what.unwrap_or_default());
-    let urgent = own.into_iter().filter(|problem| problem.severity != Severity::Info);
-    urgent
-        .map(|problem| MeshProblem { problem, nodes: vec![shown.name.clone()], reach: Reach::Part })
+        count => format!("(1 of {count}) {subject}: {text}"),
+    };
+    view.set_level(Level::from(*severity), description);
+
+    problems
+        .into_iter()
+        .filter(|problem| problem.severity != Severity::Info)
+        .map(|problem| MeshProblem { problem, nodes: vec![view.name.clone()], reach: Reach::Part })
         .collect()
 }
 
 /// Rates a node that cannot be queried, using the health report that it sent to a peer.
-fn overheard(shown: &mut NodeShown, Heard { by, ago_seconds, health, .. }: &Heard) -> Vec<MeshProblem> {
-    let told = health.iter().flat_map(|health| &health.problems).map(|told| Problem {
-        remedy: format!(
-            "it reports: \"{}\". Run `packetboat status` on its host for details",
-            told.problem.remedy
-        ),
-        ..told.problem.clone()
-    });
-    let problems = rate(shown, told.collect());
-    if problems.is_empty() {
-        let what = format!("unreachable from here; {by} heard from it {} ago", rounded(*ago_seconds));
-        shown.is(Level::Ok, NodeState::Heard, what);
-    }
+fn overheard(view: &mut NodeShown, report: &Heard) -> Vec<MeshProblem> {
+    let Heard { by: reporter, ago_seconds, health, .. } = report;
+
+    let mut reported_problems = Vec::new();
     if let Some(health) = health {
-        let figures = &mut shown.figures;
-        figures.version = Some(health.version.clone());
-        figures.full_seconds = health.full_seconds;
-        figures.topology.clone_from(&health.topology);
-        figures.topology_seconds = health.now_ms.since(health.loaded_ms).as_secs();
+        for entry in &health.problems {
+            let remedy = format!(
+                "it reports: \"{}\". Run `packetboat status` on its host for details",
+                entry.problem.remedy
+            );
+            reported_problems.push(Problem { remedy, ..entry.problem.clone() });
+        }
+    }
+
+    let problems = rate(view, reported_problems);
+    if problems.is_empty() {
+        let description =
+            format!("unreachable from here; {reporter} heard from it {} ago", rounded(*ago_seconds));
+        view.is(Level::Ok, NodeState::Heard, description);
+    }
+
+    if let Some(health) = health {
+        let stats = &mut view.figures;
+        stats.version = Some(health.version.clone());
+        stats.full_seconds = health.full_seconds;
+        stats.topology.clone_from(&health.topology);
+        stats.topology_seconds = health.now_ms.since(health.loaded_ms).as_secs();
     }
     problems
 }
 
+/// Rates a node that returned no status, by the `error` of its query and by what its peers report.
 fn unanswered(
-    shown: &mut NodeShown,
+    view: &mut NodeShown,
     member: &Member,
     node: &SeenNode,
-    why: &NoAnswer,
+    error: &NoAnswer,
     now: Wall,
 ) -> Vec<MeshProblem> {
-    let heard = node.heard.as_ref();
+    let peer_report = node.heard.as_ref();
+    let last_contact_at = peer_report.map(|report| now - Duration::from_secs(report.ago_seconds));
+
     // The backlog of a node that is cut off grows, so an old report would understate it.
-    let recent = heard.filter(|heard| heard.ago_seconds < LATE_AFTER.as_secs());
-    shown.figures.waiting_metrics = recent.and_then(|heard| heard.waiting_metrics);
-    shown.figures.oldest_seconds = recent.and_then(|heard| heard.oldest_seconds);
+    let recent_report = peer_report.filter(|report| report.ago_seconds < LATE_AFTER.as_secs());
+    view.figures.waiting_metrics = recent_report.and_then(|report| report.waiting_metrics);
+    view.figures.oldest_seconds = recent_report.and_then(|report| report.oldest_seconds);
+
     let lost_seconds = node.lost_since.map(|since| now.since(since).as_secs());
-    let lasting = match lost_seconds {
+    let severity_by_duration = match lost_seconds {
         Some(CRITICAL_AFTER_SECONDS..) => Severity::Critical,
         _ => Severity::Warning,
     };
-    // Contact from before the node stopped responding does not prove that it is alive.
-    let is_alive = |heard: &Heard| {
-        let limit = lost_seconds.unwrap_or(u64::MAX).min(SILENT_AFTER.as_secs());
-        heard.waiting_metrics.is_some() && heard.ago_seconds < limit
-    };
+
     let check = status_command(member);
-    let error = foreign(&why.text);
-    let last_heard = heard.map(|heard| now - Duration::from_secs(heard.ago_seconds));
-    let mut since = node.failed_at;
-    let (severity, state, text, remedy) = match (why.cause, heard) {
+    let error_text = foreign(&error.text);
+    let (severity, state, text, remedy) = match (error.cause, peer_report) {
         (Cause::Refused, _) => {
-            since = since.or(last_heard);
             (Severity::Critical, NodeState::Dead, "connection refused".to_owned(), when_dead(member))
         }
-        (_, Some(Heard { by, ago_seconds, is_silent: true, .. })) => {
-            since = last_heard;
-            let text = format!("{by} has heard nothing from it for {}", rounded(*ago_seconds));
+        (_, Some(Heard { by: reporter, ago_seconds, is_silent: true, .. })) => {
+            let text = format!("{reporter} has heard nothing from it for {}", rounded(*ago_seconds));
             (Severity::Critical, NodeState::Silent, text, format!("{check} and `packetboat status`"))
         }
-        (Cause::Hangs, _) => (
-            lasting,
-            NodeState::Hangs,
-            "it accepts connections but does not respond".to_owned(),
-            format!("{check} and `top` ({error})"),
-        ),
-        (Cause::Wrong, _) => {
-            (Severity::Warning, NodeState::NoStatus, "unexpected response from its address".to_owned(), error)
+        (Cause::Hangs, _) => {
+            let text = "it accepts connections but does not respond".to_owned();
+            (severity_by_duration, NodeState::Hangs, text, format!("{check} and `top` ({error_text})"))
         }
-        (_, Some(heard)) if is_alive(heard) => return overheard(shown, heard),
+        (Cause::Wrong, _) => {
+            let text = "unexpected response from its address".to_owned();
+            (Severity::Warning, NodeState::NoStatus, text, error_text)
+        }
+        (_, Some(report)) if is_proof_of_life(report, lost_seconds) => return overheard(view, report),
         _ if lost_seconds.is_some() => {
-            let remedy = format!("Check that its host is up and reachable. {check} ({error})");
-            (lasting, NodeState::Lost, "it has stopped responding".to_owned(), remedy)
+            let remedy = format!("Check that its host is up and reachable. {check} ({error_text})");
+            (severity_by_duration, NodeState::Lost, "it has stopped responding".to_owned(), remedy)
         }
         _ => {
-            shown.what.clone_from(&why.text);
+            view.what.clone_from(&error.text);
             return Vec::new();
         }
     };
-    shown.is(severity.into(), state, text.clone());
-    let subject = format!("{} {} {}", shown.kind, member.name, verdict(state)[0]);
-    let mut found = MeshProblem::new(Reach::Node, severity, &member.name, [subject, text, remedy]);
-    found.problem.since_ms = since;
-    vec![found]
+    view.is(severity.into(), state, text.clone());
+
+    let subject = format!("{} {} {}", view.kind, member.name, singular_phrase(state));
+    let mut outage =
+        MeshProblem::new(Reach::Node, severity, vec![member.name.clone()], subject, text, remedy);
+    outage.problem.since_ms = match state {
+        NodeState::Dead => node.failed_at.or(last_contact_at),
+        NodeState::Silent => last_contact_at,
+        _ => node.failed_at,
+    };
+    vec![outage]
+}
+
+/// Whether a peer's `report` shows that a node is alive, although it has not responded for `lost_seconds`.
+fn is_proof_of_life(report: &Heard, lost_seconds: Option<u64>) -> bool {
+    let has_reported = report.waiting_metrics.is_some();
+    let is_recent = report.ago_seconds < SILENT_AFTER.as_secs();
+    // Contact from before the node stopped responding does not prove that it is alive.
+    let is_after_failure = lost_seconds.is_none_or(|seconds| report.ago_seconds < seconds);
+
+    has_reported && is_recent && is_after_failure
 }
 
 /// Merges the problems of many nodes that failed in the same way, as when a site loses power. Preserves the order.
 pub(super) fn joined(problems: Vec<MeshProblem>, nodes: &[NodeShown]) -> Vec<MeshProblem> {
-    let gone = nodes.iter().filter(|node| !node.answers && node.kind != NodeKind::Broker);
-    let states: HashMap<_, _> = gone.map(|node| (&*node.name, (node.level, node.state))).collect();
-    let state =
-        |it: &MeshProblem| states.get(&**it.nodes.first()?).copied().filter(|_| it.reach == Reach::Node);
-    let mut alike: BTreeMap<_, Vec<String>> = BTreeMap::new();
-    for problem in &problems {
-        state(problem)
-            .into_iter()
-            .for_each(|state| alike.entry(state).or_default().extend(problem.nodes.clone()));
-    }
-    alike.retain(|_, names| names.len() > NAMED_MAX);
-    let join = |mut first: MeshProblem| {
-        let Some(((_, state), names)) = state(&first).and_then(|it| Some((it, alike.get_mut(&it)?))) else {
-            return Some(first);
-        };
-        // The first problem collects all names.
-        first.nodes = std::mem::take(names);
-        let Problem { subject, text, remedy, .. } = &mut first.problem;
-        *remedy = format!("For {}: {text}. {remedy}", first.nodes.first()?);
-        *subject =
-            Subject::Other(format!("{} nodes {}", grouped(first.nodes.len() as u64), verdict(state)[1]));
-        *text = named(&first.nodes);
-        Some(first)
+    let failures_by_node: HashMap<_, _> = nodes
+        .iter()
+        .filter(|node| !node.answers && node.kind != NodeKind::Broker)
+        .map(|node| (node.name.as_str(), (node.level, node.state)))
+        .collect();
+    let node_failure = |problem: &MeshProblem| match problem.nodes.first() {
+        Some(name) if problem.reach == Reach::Node => failures_by_node.get(name.as_str()).copied(),
+        _ => None,
     };
-    problems.into_iter().filter_map(join).collect()
+
+    let mut nodes_by_failure: BTreeMap<_, Vec<String>> = BTreeMap::new();
+    for problem in &problems {
+        if let Some(failure) = node_failure(problem) {
+            nodes_by_failure.entry(failure).or_default().extend(problem.nodes.clone());
+        }
+    }
+    nodes_by_failure.retain(|_, names| names.len() > NAMED_MAX);
+
+    let mut merged_problems = Vec::new();
+    for mut problem in problems {
+        if let Some((level, state)) = node_failure(&problem)
+            && let Some(names) = nodes_by_failure.get_mut(&(level, state))
+        {
+            // The first problem of a group takes all names, and the others are dropped.
+            if names.is_empty() {
+                continue;
+            }
+            extend_to_group(&mut problem, std::mem::take(names), state);
+        }
+        merged_problems.push(problem);
+    }
+    merged_problems
 }
 
-/// The singular and plural phrases for this state.
-fn verdict(state: NodeState) -> [String; 2] {
+/// Rewrites the `outage` of the first node in `names` so that it covers all of them.
+fn extend_to_group(outage: &mut MeshProblem, names: Vec<String>, state: NodeState) {
+    let Problem { subject, text, remedy, .. } = &mut outage.problem;
+    *remedy = format!("For {}: {text}. {remedy}", names[0]);
+    *subject = Subject::Other(format!("{} nodes {}", grouped(names.len() as u64), plural_phrase(state)));
+    *text = named(&names);
+    outage.nodes = names;
+}
+
+/// Completes a sentence about one node in this state.
+fn singular_phrase(state: NodeState) -> String {
     match state {
-        NodeState::Hangs => ["hangs", "hang"].map(str::to_owned),
-        NodeState::NoStatus => ["gives no status", "give no status"].map(str::to_owned),
-        _ => ["is", "are"].map(|verb| format!("{verb} {state}")),
+        NodeState::Hangs => "hangs".to_owned(),
+        NodeState::NoStatus => "gives no status".to_owned(),
+        _ => format!("is {state}"),
+    }
+}
+
+/// Completes a sentence about several nodes in this state.
+fn plural_phrase(state: NodeState) -> String {
+    match state {
+        NodeState::Hangs => "hang".to_owned(),
+        NodeState::NoStatus => "give no status".to_owned(),
+        _ => format!("are {state}"),
     }
 }
 
@@ -212,7 +271,8 @@ fn status_command(member: &Member) -> String {
 
 /// The systemd unit of a node.
 pub(super) fn unit(member: &Member) -> String {
-    format!("packetboat{}@{}", if member.is_consumer { "-consumer" } else { "" }, member.name)
+    let suffix = if member.is_consumer { "-consumer" } else { "" };
+    format!("packetboat{suffix}@{}", member.name)
 }
 
 pub(super) fn host(member: &Member) -> &str {

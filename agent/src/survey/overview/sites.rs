@@ -6,66 +6,107 @@ use forwarder::{LinkState, Wall};
 
 use super::{Level, MeshProblem, NodeShown, NodeState, Reach};
 use crate::delivery::watermark::{CompleteShown, SiteState};
-use crate::status::problems::{Subject, Tense, sites};
+use crate::status::problems::{Severity, Subject, Tense, sites};
 use crate::survey::seen::Seen;
 
 /// Rates the sites among `nodes`, and adds a problem for each late site that `problems` does not already explain.
-pub(super) fn judge(seen: &Seen<'_>, nodes: &mut [NodeShown], problems: &mut Vec<MeshProblem>, now: Wall) {
-    let paused = HashSet::<_>::from_iter(nodes.iter().flat_map(held_up_by_pause));
-    let (mut worst, mut unexplained) = (HashMap::<&str, &CompleteShown>::new(), Vec::new());
-    for writer in &seen.roster.members {
-        for watermark in seen.nodes[&*writer.name].complete.values() {
-            let blocked_at = watermark.blocked_at.as_ref().unwrap_or(&watermark.origin);
-            if paused.contains(&(blocked_at, watermark.blocked_link.as_deref())) {
+pub(super) fn judge(results: &Seen<'_>, nodes: &mut [NodeShown], problems: &mut Vec<MeshProblem>, now: Wall) {
+    let paused_hops: HashSet<_> = nodes.iter().flat_map(held_up_by_pause).collect();
+    let mut worst_by_site: HashMap<&str, &CompleteShown> = HashMap::new();
+    let mut unexplained_watermarks = Vec::new();
+
+    for writer in &results.roster.members {
+        for watermark in results.nodes[writer.name.as_str()].complete.values() {
+            if paused_hops.contains(&(blocking_node(watermark), watermark.blocked_link.as_deref())) {
                 continue;
             }
-            let known = worst.entry(&watermark.origin).or_insert(watermark);
-            *known = std::cmp::min_by_key(*known, watermark, |it| (it.state, it.eta_seconds.is_none()));
+
+            let worst = worst_by_site.entry(&watermark.origin).or_insert(watermark);
+            if watermark_rank(watermark) < watermark_rank(worst) {
+                *worst = watermark;
+            }
+
             let Some(severity) = sites::severity(watermark.state) else { continue };
-            let explains = |it: &MeshProblem| match (it.reach, &it.problem.subject) {
-                _ if it.problem.severity > severity || watermark.eta_seconds.is_some() => false,
-                (Reach::Database, _) => it.nodes.contains(&writer.name),
-                (Reach::Node, _) => it.nodes.contains(blocked_at) || it.nodes.contains(&watermark.origin),
-                (_, Subject::Link(_)) => {
-                    it.problem.tense == Tense::Present && it.nodes.contains(&watermark.origin)
-                }
-                _ => false,
-            };
-            unexplained.extend((!problems.iter().any(explains)).then_some(watermark));
+            if !problems.iter().any(|problem| is_cause_of_delay(problem, watermark, severity, &writer.name)) {
+                unexplained_watermarks.push(watermark);
+            }
         }
     }
+
     for node in nodes {
-        if let Some(watermark) = worst.get(&*node.name) {
+        if let Some(watermark) = worst_by_site.get(node.name.as_str()) {
             rate(node, watermark, now);
         }
     }
-    for group in sites::by_cause(unexplained) {
-        let nodes = group.iter().map(|it| it.origin.clone()).collect();
-        problems.extend(sites::problem(&group, now).map(|problem| MeshProblem {
-            problem,
-            nodes,
-            reach: Reach::Site,
-        }));
+
+    for group in sites::by_cause(unexplained_watermarks) {
+        if let Some(problem) = sites::problem(&group, now) {
+            let origins = group.iter().map(|watermark| watermark.origin.clone()).collect();
+            problems.push(MeshProblem { problem, nodes: origins, reach: Reach::Site });
+        }
+    }
+}
+
+/// The node that holds `watermark` back. Defaults to its origin.
+fn blocking_node(watermark: &CompleteShown) -> &String {
+    watermark.blocked_at.as_ref().unwrap_or(&watermark.origin)
+}
+
+/// Lower is worse. In the same state, a watermark with an ETA comes first.
+fn watermark_rank(watermark: &CompleteShown) -> (SiteState, bool) {
+    (watermark.state, watermark.eta_seconds.is_none())
+}
+
+/// Whether `candidate` explains why the `watermark` of `writer` is late, which has this `severity`.
+fn is_cause_of_delay(
+    candidate: &MeshProblem,
+    watermark: &CompleteShown,
+    severity: Severity,
+    writer: &String,
+) -> bool {
+    let MeshProblem { problem, nodes, reach: scope } = candidate;
+
+    let is_less_severe = problem.severity > severity;
+    let is_catching_up = watermark.eta_seconds.is_some();
+    if is_less_severe || is_catching_up {
+        return false;
+    }
+
+    match (scope, &problem.subject) {
+        (Reach::Database, _) => nodes.contains(writer),
+        (Reach::Node, _) => nodes.contains(blocking_node(watermark)) || nodes.contains(&watermark.origin),
+        (_, Subject::Link(_)) => problem.tense == Tense::Present && nodes.contains(&watermark.origin),
+        _ => false,
     }
 }
 
 /// The `blocked_at` and `blocked_link` values that a paused link of `node` explains. A pause never hides a failing
 /// link.
-fn held_up_by_pause(node: &NodeShown) -> impl Iterator<Item = (&String, Option<&str>)> {
-    let is_healthy = !node.figures.links.iter().any(|link| link.state.is_failing());
-    let paused = node.figures.links.iter().filter(move |link| is_healthy && link.state == LinkState::Paused);
-    paused.flat_map(|link| {
-        [(&node.name, None), (&node.name, link.name.split(':').next())]
-            .into_iter()
-            .chain(link.fetches.then_some((&link.node, None)))
-    })
+fn held_up_by_pause(node: &NodeShown) -> Vec<(&String, Option<&str>)> {
+    let links = &node.figures.links;
+    if links.iter().any(|link| link.state.is_failing()) {
+        return Vec::new();
+    }
+
+    let mut hops = Vec::new();
+    for link in links.iter().filter(|link| link.state == LinkState::Paused) {
+        let name_without_queue = link.name.split(':').next();
+        hops.push((&node.name, None));
+        hops.push((&node.name, name_without_queue));
+
+        // A paused collector leaves the metrics on the node that it collects from.
+        if link.fetches {
+            hops.push((&link.node, None));
+        }
+    }
+    hops
 }
 
 fn rate(site: &mut NodeShown, watermark: &CompleteShown, now: Wall) {
     if let Some(problem) = sites::problem(&[watermark], now) {
         let level = Level::from(problem.severity);
         if level < site.level {
-            site.is(level, NodeState::Rated(level), problem.text);
+            site.set_level(level, problem.text);
         }
     } else if watermark.state == SiteState::Current && site.is_unseen() {
         site.is(Level::Ok, NodeState::Heard, "unreachable from here; its watermark is current".to_owned());

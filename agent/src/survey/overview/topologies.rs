@@ -3,51 +3,73 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashSet};
 
-use super::{Level, MeshProblem, NodeShown, NodeState, Reach, named};
+use super::{Level, MeshProblem, NodeShown, Reach, named};
 use crate::status::problems::{Severity, Subject};
 use crate::status::topology_file::ROLLOUT;
 
+/// How widely and for how long a topology has been in use.
+#[derive(Default)]
+struct TopologyUsage {
+    node_count: usize,
+    /// The time since the first node loaded it.
+    age_seconds: u64,
+}
+
+/// Adds a warning for the nodes that still run a different topology after a rollout.
 pub(super) fn judge(nodes: &mut [NodeShown], problems: &mut Vec<MeshProblem>) {
-    // For each topology: the node count, and the seconds since the first node loaded it.
-    let mut all = BTreeMap::<String, (usize, u64)>::new();
-    for figures in nodes.iter().map(|node| &node.figures) {
-        let Some(topology) = &figures.topology else { continue };
-        let (count, seconds) = all.entry(topology.clone()).or_default();
-        (*count, *seconds) = (*count + 1, figures.topology_seconds.max(*seconds));
-    }
-    // The newer topology wins a tie.
-    let usual = all.into_iter().max_by_key(|&(_, (count, seconds))| (count, Reverse(seconds)));
-    let Some((usual, (_, usual_seconds))) = usual else { return };
-    let knowing: HashSet<_> = problems
+    let Some((common_fingerprint, common_usage)) = most_common_topology(nodes) else { return };
+    let nodes_with_topology_problem: HashSet<_> = problems
         .iter()
-        .filter(|it| it.problem.subject == Subject::Topology)
-        .flat_map(|it| &it.nodes)
+        .filter(|entry| entry.problem.subject == Subject::Topology)
+        .flat_map(|entry| &entry.nodes)
         .collect();
-    let mut names = Vec::new();
-    for node in nodes.iter_mut().filter(|node| node.figures.topology.as_ref().is_some_and(|it| *it != usual))
-    {
-        if node.figures.topology_seconds.min(usual_seconds) >= ROLLOUT.as_secs()
-            && !knowing.contains(&node.name)
-        {
-            names.push(node.name.clone());
-            if node.level > Level::Warning {
-                node.is(
-                    Level::Warning,
-                    NodeState::Rated(Level::Warning),
-                    "runs a different topology".to_owned(),
-                );
-            }
+
+    let mut outliers = Vec::new();
+    for node in nodes {
+        let Some(fingerprint) = &node.figures.topology else { continue };
+        if *fingerprint == common_fingerprint {
+            continue;
+        }
+
+        let mismatch_seconds = node.figures.topology_seconds.min(common_usage.age_seconds);
+        let is_rolling_out = mismatch_seconds < ROLLOUT.as_secs();
+        if is_rolling_out || nodes_with_topology_problem.contains(&node.name) {
+            continue;
+        }
+
+        outliers.push(node.name.clone());
+        if node.level > Level::Warning {
+            node.set_level(Level::Warning, "runs a different topology".to_owned());
         }
     }
-    if !names.is_empty() {
-        let texts = [
-            "topology".to_owned(),
-            format!("differs between {} and the other nodes", named(&names)),
-            "Install the same file on all hosts, then run `systemctl reload 'packetboat@*' 'packetboat-consumer@*'` there".to_owned(),
-        ];
-        problems.push(MeshProblem {
-            nodes: names,
-            ..MeshProblem::new(Reach::Mesh, Severity::Warning, "", texts)
-        });
+    if outliers.is_empty() {
+        return;
     }
+
+    let subject = "topology".to_owned();
+    let text = format!("differs between {} and the other nodes", named(&outliers));
+    let remedy = "Install the same file on all hosts, then run \
+                  `systemctl reload 'packetboat@*' 'packetboat-consumer@*'` there";
+    problems.push(MeshProblem::new(
+        Reach::Mesh,
+        Severity::Warning,
+        outliers,
+        subject,
+        text,
+        remedy.to_owned(),
+    ));
+}
+
+/// The fingerprint that most nodes report, with its usage.
+fn most_common_topology(nodes: &[NodeShown]) -> Option<(String, TopologyUsage)> {
+    let mut usages: BTreeMap<String, TopologyUsage> = BTreeMap::new();
+    for node in nodes {
+        let Some(fingerprint) = &node.figures.topology else { continue };
+        let usage = usages.entry(fingerprint.clone()).or_default();
+        usage.node_count += 1;
+        usage.age_seconds = usage.age_seconds.max(node.figures.topology_seconds);
+    }
+
+    // The newer topology wins a tie.
+    usages.into_iter().max_by_key(|(_, usage)| (usage.node_count, Reverse(usage.age_seconds)))
 }

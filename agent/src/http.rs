@@ -45,8 +45,15 @@ impl IntoResponse for ShowError {
 
 /// The router for a node's status endpoints.
 pub(crate) fn pages(monitor: Monitor, surveyor: watch::Receiver<Arc<Surveyor>>) -> Router {
-    let [metrics_page, status_page, numbers_page, dead_letters_page] = Default::default();
-    let shown = Shown { monitor, surveyor, metrics_page, status_page, numbers_page, dead_letters_page };
+    let state = Shown {
+        monitor,
+        surveyor,
+        metrics_page: SharedPage::default(),
+        status_page: SharedPage::default(),
+        numbers_page: SharedPage::default(),
+        dead_letters_page: SharedPage::default(),
+    };
+
     page::routes()
         .route("/metrics", get(metrics))
         .route("/status.json", get(status))
@@ -64,60 +71,64 @@ pub(crate) fn pages(monitor: Monitor, surveyor: watch::Receiver<Arc<Surveyor>>) 
                  /marks.json, /history.json, /dead-letters.json, /healthz and /readyz\n",
             )
         })
-        .with_state(Arc::new(shown))
+        .with_state(Arc::new(state))
 }
 
-async fn metrics(State(shown): State<Arc<Shown>>) -> Result<Response, ShowError> {
-    let page = shown.metrics_page.get(shown.monitor.metrics()).await?;
-    Ok(([(header::CONTENT_TYPE, CONTENT_TYPE)], page).into_response())
+async fn metrics(State(state): State<Arc<Shown>>) -> Result<Response, ShowError> {
+    let body = state.metrics_page.get(state.monitor.metrics()).await?;
+    Ok(([(header::CONTENT_TYPE, CONTENT_TYPE)], body).into_response())
 }
 
-fn json(page: Bytes) -> Response {
-    ([(header::CONTENT_TYPE, "application/json")], page).into_response()
+fn json(body: Bytes) -> Response {
+    ([(header::CONTENT_TYPE, "application/json")], body).into_response()
 }
 
-async fn status(State(shown): State<Arc<Shown>>, request: HeaderMap) -> Result<Response, ShowError> {
-    Ok(json(shown.status_page.get_recent(max_age(&request), status_json(&shown.monitor)).await?))
+async fn status(State(state): State<Arc<Shown>>, headers: HeaderMap) -> Result<Response, ShowError> {
+    let body = state.status_page.get_recent(max_age(&headers), status_json(&state.monitor)).await?;
+    Ok(json(body))
 }
 
 async fn status_json(monitor: &Monitor) -> Result<Bytes, ShowError> {
-    Ok(serde_json::to_vec_pretty(&monitor.status(ReadConsistency::Exact).await?)?.into())
+    let status = monitor.status(ReadConsistency::Exact).await?;
+    Ok(serde_json::to_vec_pretty(&status)?.into())
 }
 
 /// The maximum response age that the client accepts. The web page at `/` accepts a briefly cached response, so many
 /// open tabs cost little more than one.
-fn max_age(request: &HeaderMap) -> Duration {
-    let accepted = request.get(header::CACHE_CONTROL).and_then(|value| value.to_str().ok());
-    let seconds = accepted.and_then(|value| value.strip_prefix("max-age=")?.parse().ok());
+fn max_age(headers: &HeaderMap) -> Duration {
+    let cache_control = headers.get(header::CACHE_CONTROL).and_then(|value| value.to_str().ok());
+    let seconds = cache_control.and_then(|value| value.strip_prefix("max-age=")?.parse().ok());
     Duration::from_secs(seconds.unwrap_or_default())
 }
 
-async fn mesh(State(shown): State<Arc<Shown>>) -> Result<Response, ShowError> {
-    let surveyor = Arc::clone(&shown.surveyor.borrow());
-    Ok(json(surveyor.page(shown.monitor.status(ReadConsistency::Exact)).await?))
+async fn mesh(State(state): State<Arc<Shown>>) -> Result<Response, ShowError> {
+    let surveyor = Arc::clone(&state.surveyor.borrow());
+    let own_status = state.monitor.status(ReadConsistency::Exact);
+    Ok(json(surveyor.page(own_status).await?))
 }
 
-async fn numbers(State(shown): State<Arc<Shown>>) -> Result<Response, ShowError> {
-    Ok(json(shown.numbers_page.get(shown.monitor.numbers()).await?))
+async fn numbers(State(state): State<Arc<Shown>>) -> Result<Response, ShowError> {
+    Ok(json(state.numbers_page.get(state.monitor.numbers()).await?))
 }
 
 /// A competing consumer that is shutting down adds `?leaving`, so that this node fetches its last records first.
-async fn watermarks(State(shown): State<Arc<Shown>>, uri: Uri) -> Result<Response, ShowError> {
-    Ok(json(shown.monitor.watermarks(uri.query() == Some("leaving")).await?))
+async fn watermarks(State(state): State<Arc<Shown>>, uri: Uri) -> Result<Response, ShowError> {
+    let is_peer_leaving = uri.query() == Some("leaving");
+    Ok(json(state.monitor.watermarks(is_peer_leaving).await?))
 }
 
-async fn history(State(shown): State<Arc<Shown>>) -> Result<Response, ShowError> {
-    Ok(json(shown.monitor.history()?))
+async fn history(State(state): State<Arc<Shown>>) -> Result<Response, ShowError> {
+    Ok(json(state.monitor.history()?))
 }
 
-async fn dead_letters(State(shown): State<Arc<Shown>>) -> Result<Response, ShowError> {
-    Ok(json(shown.dead_letters_page.get(shown.monitor.dead_letters()).await?))
+async fn dead_letters(State(state): State<Arc<Shown>>) -> Result<Response, ShowError> {
+    Ok(json(state.dead_letters_page.get(state.monitor.dead_letters()).await?))
 }
 
-async fn ready(State(shown): State<Arc<Shown>>) -> Response {
-    match shown.monitor.refusal() {
+async fn ready(State(state): State<Arc<Shown>>) -> Response {
+    match state.monitor.refusal() {
         None => "accepting\n".into_response(),
-        Some(why) => (StatusCode::SERVICE_UNAVAILABLE, format!("{why}\n")).into_response(),
+        Some(reason) => (StatusCode::SERVICE_UNAVAILABLE, format!("{reason}\n")).into_response(),
     }
 }
 

@@ -19,9 +19,16 @@ pub(super) struct Connections(Vec<Arc<Connection>>);
 pub(super) struct Connection {
     /// `None` for loopback, which is exempt from the per-client limit.
     network: Option<IpAddr>,
-    /// The number of requests in progress, and when the last one finished.
-    requests: Mutex<(usize, Instant)>,
+    activity: Mutex<RequestActivity>,
     closed: CancellationToken,
+}
+
+/// Whether a connection is busy, or since when it has been idle.
+#[derive(Debug)]
+struct RequestActivity {
+    requests_in_progress: usize,
+    /// When the last request finished, or when the connection opened if none has.
+    idle_since: Instant,
 }
 
 /// Keeps a connection marked as busy until this value is dropped.
@@ -29,36 +36,51 @@ pub(super) struct Connection {
 pub(super) struct Answering(Arc<Connection>);
 
 impl Connections {
-    /// Registers a connection from `peer`. The limit is `most` connections in total, and a quarter of that per client.
+    /// Registers a connection from `peer`. The limit is `max_connections` in total, and a quarter of that per client.
     /// Returns `None` if a limit is reached and no connection is idle.
-    pub(super) fn open(&mut self, peer: IpAddr, most: usize) -> Option<Arc<Connection>> {
+    pub(super) fn open(&mut self, peer: IpAddr, max_connections: usize) -> Option<Arc<Connection>> {
         // A connection with no other reference has closed.
-        self.0.retain(|open| Arc::strong_count(open) > 1);
+        self.0.retain(|connection| Arc::strong_count(connection) > 1);
+
         let network = with_a_share(peer);
-        let is_its = |open: &Connection| open.network == network;
-        let its = self.0.iter().filter(|open| is_its(open)).count();
-        if network.is_some() && its >= (most / 4).max(1) {
-            self.close_oldest_idle(is_its)?;
-        } else if self.0.len() >= most {
+        let is_same_client = |connection: &Connection| connection.network == network;
+        let client_connections = self.0.iter().filter(|connection| is_same_client(connection)).count();
+        let max_client_connections = (max_connections / 4).max(1);
+
+        if network.is_some() && client_connections >= max_client_connections {
+            self.close_oldest_idle(is_same_client)?;
+        } else if self.0.len() >= max_connections {
             self.close_oldest_idle(|_| true)?;
         }
-        let requests = Mutex::new((0, Instant::now()));
-        let connection = Arc::new(Connection { network, requests, closed: CancellationToken::new() });
+
+        let activity = Mutex::new(RequestActivity { requests_in_progress: 0, idle_since: Instant::now() });
+        let connection = Arc::new(Connection { network, activity, closed: CancellationToken::new() });
         self.0.push(Arc::clone(&connection));
         Some(connection)
     }
 
-    fn close_oldest_idle(&mut self, is_meant: impl Fn(&Connection) -> bool) -> Option<()> {
-        let meant = self.0.iter().enumerate().filter(|(_, open)| is_meant(open));
-        let ((0, _), oldest) = meant.map(|(at, open)| (*open.requests.lock(), at)).min()? else {
-            return None;
-        };
-        self.0.swap_remove(oldest).closed.cancel();
+    /// Evicts the candidate that has been idle the longest. Returns `None` if no candidate is idle.
+    fn close_oldest_idle(&mut self, is_candidate: impl Fn(&Connection) -> bool) -> Option<()> {
+        let (oldest_index, _) = self
+            .0
+            .iter()
+            .enumerate()
+            .filter(|(_, connection)| is_candidate(connection))
+            .filter_map(|(index, connection)| Some((index, connection.idle_since()?)))
+            .min_by_key(|&(_, idle_since)| idle_since)?;
+
+        self.0.swap_remove(oldest_index).closed.cancel();
         Some(())
     }
 }
 
 impl Connection {
+    /// When the connection became idle. `None` during a request.
+    fn idle_since(&self) -> Option<Instant> {
+        let activity = self.activity.lock();
+        if activity.requests_in_progress == 0 { Some(activity.idle_since) } else { None }
+    }
+
     /// Waits until this connection is evicted. Cancel-safe.
     pub(super) async fn closed(&self) {
         self.closed.cancelled().await;
@@ -66,15 +88,16 @@ impl Connection {
 
     /// Marks the connection as busy until the returned value is dropped.
     pub(super) fn answer(self: &Arc<Self>) -> Answering {
-        self.requests.lock().0 += 1;
+        self.activity.lock().requests_in_progress += 1;
         Answering(Arc::clone(self))
     }
 }
 
 impl Drop for Answering {
     fn drop(&mut self) {
-        let mut requests = self.0.requests.lock();
-        *requests = (requests.0 - 1, Instant::now());
+        let mut activity = self.0.activity.lock();
+        activity.requests_in_progress -= 1;
+        activity.idle_since = Instant::now();
     }
 }
 
@@ -95,25 +118,28 @@ mod tests {
 
     /// Opens `count` connections from one client, a millisecond apart.
     async fn opened(connections: &mut Connections, client: usize, count: usize) -> Vec<Arc<Connection>> {
-        let mut opened = Vec::new();
+        let mut new_connections = Vec::new();
         for _ in 0..count {
-            opened.extend(connections.open(peer(client), MOST));
+            new_connections.extend(connections.open(peer(client), MOST));
             advance(Duration::from_millis(1)).await;
         }
-        opened
+        new_connections
     }
 
     fn closed(connections: &[Arc<Connection>]) -> Vec<usize> {
-        (0..connections.len()).filter(|&at| connections[at].closed.is_cancelled()).collect()
+        (0..connections.len()).filter(|&index| connections[index].closed.is_cancelled()).collect()
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_client_over_its_limit_loses_its_oldest_connections() {
         let mut connections = Connections::default();
-        let others = opened(&mut connections, 1, 10).await;
-        let its = opened(&mut connections, 2, OF_CLIENT + 3).await;
-        assert_eq!((closed(&others), closed(&its)), (vec![], vec![0, 1, 2]));
-        drop(its);
+        let other_client = opened(&mut connections, 1, 10).await;
+
+        let greedy_client = opened(&mut connections, 2, OF_CLIENT + 3).await;
+        assert!(closed(&other_client).is_empty());
+        assert_eq!(closed(&greedy_client), [0, 1, 2]);
+
+        drop(greedy_client);
         assert!(connections.open(peer(2), MOST).is_some());
         assert_eq!(connections.0.len(), 11, "clients without a connection are forgotten");
     }
@@ -121,25 +147,30 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn the_connection_idle_for_longest_is_closed_first() {
         let mut connections = Connections::default();
-        let mut all = Vec::new();
+        let mut old_connections = Vec::new();
         for client in 0..MOST {
-            all.extend(opened(&mut connections, client, 1).await);
+            old_connections.extend(opened(&mut connections, client, 1).await);
         }
-        let answering = all[0].answer();
-        drop(all[1].answer());
-        let next = opened(&mut connections, MOST, 2).await;
-        assert_eq!((next.len(), closed(&all)), (2, vec![2, 3]));
-        drop(answering);
+
+        let request = old_connections[0].answer();
+        drop(old_connections[1].answer());
+        let new_connections = opened(&mut connections, MOST, 2).await;
+
+        assert_eq!(new_connections.len(), 2);
+        assert_eq!(closed(&old_connections), [2, 3]);
+        drop(request);
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_connection_is_never_closed_during_a_request() {
         let mut connections = Connections::default();
-        let busy = opened(&mut connections, 1, OF_CLIENT).await;
-        let answering: Vec<Answering> = busy.iter().map(|connection| connection.answer()).collect();
+        let busy_connections = opened(&mut connections, 1, OF_CLIENT).await;
+        let requests: Vec<Answering> =
+            busy_connections.iter().map(|connection| connection.answer()).collect();
+
         assert!(connections.open(peer(1), MOST).is_none());
         assert!(connections.open(peer(2), MOST).is_some());
-        assert_eq!(closed(&busy), vec![0; 0]);
-        drop(answering);
+        assert_eq!(closed(&busy_connections), vec![0; 0]);
+        drop(requests);
     }
 }

@@ -9,6 +9,7 @@ const HTML: &str = "text/html; charset=utf-8";
 const CSS: &str = "text/css; charset=utf-8";
 const JAVASCRIPT: &str = "text/javascript; charset=utf-8";
 
+/// The URL path, content type and content of each file.
 const FILES: [(&str, &str, &str); 18] = [
     ("/", HTML, include_str!("page/page.html")),
     ("/mesh", HTML, include_str!("page/mesh.html")),
@@ -36,16 +37,18 @@ const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; c
 
 /// The routes of all files.
 pub(super) fn routes<S: Clone + Send + Sync + 'static>() -> Router<S> {
-    FILES.into_iter().fold(Router::new(), |routes, (path, kind, text)| {
+    let mut router = Router::new();
+    for (path, content_type, content) in FILES {
         let headers = [
-            (CONTENT_TYPE, kind),
+            (CONTENT_TYPE, content_type),
             (CONTENT_SECURITY_POLICY, POLICY),
             (X_CONTENT_TYPE_OPTIONS, "nosniff"),
             // The files may change with an upgrade.
             (CACHE_CONTROL, "no-cache"),
         ];
-        routes.route(path, get(async move || (headers, text)))
-    })
+        router = router.route(path, get(async move || (headers, content)));
+    }
+    router
 }
 
 #[cfg(test)]

@@ -51,39 +51,37 @@ const HTTP2_BEGINNING: &[u8] = b"PRI";
 const NOT_HTTPS: &[u8] = b"HTTP/1.1 400 Bad Request\r\ncontent-type: text/plain\r\nconnection: close\r\n\r\n\
     this port requires HTTPS: use https://\n";
 
-/// Serves `pages` on `listeners` until `stop`. `most` returns the current connection limit. Requests in flight at
-/// shutdown get [`CLOSE_TIMEOUT`] to finish.
+/// Serves `router` on `listeners` until `stop`. `max_connections` returns the current connection limit. Requests in
+/// flight at shutdown get [`CLOSE_TIMEOUT`] to finish.
 pub(crate) async fn serve(
     listeners: Listeners,
-    pages: Router,
-    most: impl Fn() -> usize,
+    router: Router,
+    max_connections: impl Fn() -> usize,
     stop: CancellationToken,
 ) {
     let has_http2 = listeners.has_http2;
     let mut connections = Connections::default();
     let mut sessions = Sessions::new(listeners, SessionErrors::of("http"));
+
     while let Some((stream, peer, kind)) = sessions.accept(&stop).await {
-        let Some(connection) = connections.open(peer.ip(), most()) else {
+        let Some(connection) = connections.open(peer.ip(), max_connections()) else {
             sessions.refused(peer, &"too many of its requests are in progress");
             continue;
         };
-        sessions.spawn(
-            Weak::new(),
-            converse(
-                (stream, peer, kind),
-                connection,
-                Service { pages: pages.clone(), has_http2 },
-                stop.clone(),
-            ),
-        );
+
+        let service = Service { pages: router.clone(), has_http2 };
+        sessions.spawn(Weak::new(), converse(stream, peer, kind, connection, service, stop.clone()));
+
         // An evicted connection keeps its file descriptor until its task exits.
-        if sessions.count() > most() {
+        if sessions.count() > max_connections() {
             sessions.wait_for_one().await;
         }
     }
+
     sessions.finish(CLOSE_TIMEOUT).await;
 }
 
+/// The routes and HTTP versions that a listener offers.
 struct Service {
     pages: Router,
     has_http2: bool,
@@ -91,30 +89,33 @@ struct Service {
 
 /// Serves one connection until it closes or is evicted, or the node stops.
 async fn converse(
-    (stream, peer, kind): (TcpStream, SocketAddr, ListenerKind),
+    stream: TcpStream,
+    peer: SocketAddr,
+    kind: ListenerKind,
     connection: Arc<Connection>,
-    pages: Service,
+    service: Service,
     stop: CancellationToken,
 ) -> Ended<SocketAddr> {
     // The kernel closes the connection of a client that does not read.
-    if let Err(error) =
-        SockRef::from(&stream).set_tcp_user_timeout(Some(WRITE_TIME)).and(stream.set_nodelay(true))
-    {
+    let timeout_result = SockRef::from(&stream).set_tcp_user_timeout(Some(WRITE_TIME));
+    let nodelay_result = stream.set_nodelay(true);
+    if let Err(error) = timeout_result.and(nodelay_result) {
         tracing::debug!(%peer, %error, "an HTTP client disconnected before receiving a response");
         return None;
     }
-    let conversation = async {
+
+    let session = async {
         match kind {
             ListenerKind::Plain => {
                 let client = HttpClient { address: peer.ip(), names: Arc::default() };
-                answer((stream, client), &connection, pages, &stop).await;
+                answer(stream, client, &connection, service, &stop).await;
             }
             ListenerKind::Tls(acceptor) => {
-                let shaken = stop.run_until_cancelled(Box::pin(acceptor.accept(stream))).await;
-                match shaken.unwrap_or(Err(HandshakeError::Left)) {
+                let handshake = stop.run_until_cancelled(Box::pin(acceptor.accept(stream))).await;
+                match handshake.unwrap_or(Err(HandshakeError::Left)) {
                     Ok(stream) => {
                         let client = HttpClient { address: peer.ip(), names: client_names(&stream).into() };
-                        answer((stream, client), &connection, pages, &stop).await;
+                        answer(stream, client, &connection, service, &stop).await;
                     }
                     Err(HandshakeError::NotTls(mut stream)) => {
                         tell(&mut stream).await;
@@ -129,72 +130,85 @@ async fn converse(
         }
         None
     };
+
     tokio::select! {
-        ended = conversation => ended,
+        outcome = session => outcome,
         () = connection.closed() => None,
     }
 }
 
 /// Serves the requests of one client.
 async fn answer<S: AsyncRead + AsyncWrite + Unpin>(
-    (stream, client): (S, HttpClient),
+    stream: S,
+    client: HttpClient,
     connection: &Arc<Connection>,
-    Service { pages, has_http2 }: Service,
+    service: Service,
     stop: &CancellationToken,
 ) {
+    // The first bytes show which HTTP version the client speaks.
     let mut stream = BufReader::with_capacity(READ_AHEAD, stream);
-    let first = stop.run_until_cancelled(timeout(FIRST_BYTE_TIME, stream.fill_buf())).await;
-    let Some(Ok(Ok(first @ [_, ..]))) = first else { return };
-    let is_http2 = has_http2 && first.starts_with(HTTP2_BEGINNING);
-    let service = service_fn(|mut request: Request<Incoming>| {
-        let answering = connection.answer();
+    let first_read = stop.run_until_cancelled(timeout(FIRST_BYTE_TIME, stream.fill_buf())).await;
+    let Some(Ok(Ok(first_bytes))) = first_read else { return };
+    if first_bytes.is_empty() {
+        return;
+    }
+    let is_http2 = service.has_http2 && first_bytes.starts_with(HTTP2_BEGINNING);
+
+    let handler = service_fn(|mut request: Request<Incoming>| {
+        // The connection cannot be evicted until the response is ready.
+        let busy_guard = connection.answer();
         request.extensions_mut().insert(client.clone());
-        TowerToHyperService::new(pages.clone()).call(request).inspect(|_| drop(answering))
+        TowerToHyperService::new(service.pages.clone()).call(request).inspect(|_| drop(busy_guard))
     });
-    let ended = if is_http2 {
-        let mut http = http2::Builder::new(TokioExecutor::new());
-        http.timer(TokioTimer::new()).keep_alive_interval(HEAD_TIME).max_concurrent_streams(STREAMS_MAX);
-        http.initial_connection_window_size(WINDOW_BYTES).max_header_list_size(HTTP2_HEAD_BYTES_MAX);
-        let conversation = http.serve_connection(TokioIo::new(stream), service);
-        Box::pin(until_stop(conversation, http2::Connection::graceful_shutdown, stop)).await
+
+    let result = if is_http2 {
+        let mut builder = http2::Builder::new(TokioExecutor::new());
+        builder
+            .timer(TokioTimer::new())
+            .keep_alive_interval(HEAD_TIME)
+            .max_concurrent_streams(STREAMS_MAX)
+            .initial_connection_window_size(WINDOW_BYTES)
+            .max_header_list_size(HTTP2_HEAD_BYTES_MAX);
+
+        let session = builder.serve_connection(TokioIo::new(stream), handler);
+        Box::pin(until_stop(session, http2::Connection::graceful_shutdown, stop)).await
     } else {
-        let mut http = http1::Builder::new();
-        http.timer(TokioTimer::new()).header_read_timeout(HEAD_TIME).max_buf_size(BUFFER_BYTES_MAX);
-        until_stop(
-            http.serve_connection(TokioIo::new(stream), service),
-            http1::Connection::graceful_shutdown,
-            stop,
-        )
-        .await
+        let mut builder = http1::Builder::new();
+        builder.timer(TokioTimer::new()).header_read_timeout(HEAD_TIME).max_buf_size(BUFFER_BYTES_MAX);
+
+        let session = builder.serve_connection(TokioIo::new(stream), handler);
+        until_stop(session, http1::Connection::graceful_shutdown, stop).await
     };
-    if let Err(error) = ended {
+
+    if let Err(error) = result {
         tracing::debug!(%error, "an HTTP connection closed");
     }
 }
 
-/// Drives `conversation` to completion. On `stop`, calls `finish` to start a graceful shutdown.
+/// Drives `session` to completion. On `stop`, calls `shut_down` to start a graceful shutdown.
 async fn until_stop<C: Future>(
-    conversation: C,
-    finish: impl FnOnce(Pin<&mut C>),
+    session: C,
+    shut_down: impl FnOnce(Pin<&mut C>),
     stop: &CancellationToken,
 ) -> C::Output {
-    let mut conversation = pin!(conversation);
+    let mut session = pin!(session);
     tokio::select! {
-        ended = conversation.as_mut() => ended,
+        result = session.as_mut() => result,
         () = stop.cancelled() => {
-            finish(conversation.as_mut());
-            conversation.await
+            shut_down(session.as_mut());
+            session.await
         }
     }
 }
 
 /// Sends an error to a client that used plain HTTP on the HTTPS port. The client may have disconnected already.
 async fn tell(stream: &mut TcpStream) {
-    let told = async {
+    let send_response = async {
         stream.write_all(NOT_HTTPS).await?;
         stream.shutdown().await
     };
-    if let Ok(Ok(())) = timeout(WRITE_TIME, told).await {
+
+    if let Ok(Ok(())) = timeout(WRITE_TIME, send_response).await {
         linger(stream).await;
     }
 }

@@ -25,28 +25,34 @@ struct MadePage {
 }
 
 impl SharedPage {
-    /// Returns the response. Runs `make`, unless another request has generated a new response in the meantime.
-    pub(super) async fn get<E>(&self, make: impl Future<Output = Result<Bytes, E>>) -> Result<Bytes, E> {
-        self.get_recent(Duration::ZERO, make).await
+    /// Returns the response. Runs `generate`, unless another request has generated a new response in the meantime.
+    pub(super) async fn get<E>(&self, generate: impl Future<Output = Result<Bytes, E>>) -> Result<Bytes, E> {
+        self.get_recent(Duration::ZERO, generate).await
     }
 
     /// Like [`SharedPage::get`], but the response may be up to `max_age` old.
     pub(super) async fn get_recent<E>(
         &self,
         max_age: Duration,
-        make: impl Future<Output = Result<Bytes, E>>,
+        generate: impl Future<Output = Result<Bytes, E>>,
     ) -> Result<Bytes, E> {
-        let before = self.begun.load(Ordering::SeqCst);
-        let mut last = self.last.lock().await;
-        if let Some(made) = &*last
-            && (made.number > before || made.begun.elapsed() < max_age)
-        {
-            return Ok(made.page.clone());
+        let generation_at_arrival = self.begun.load(Ordering::SeqCst);
+        let mut cache = self.last.lock().await;
+
+        if let Some(response) = &*cache {
+            let started_after_arrival = response.number > generation_at_arrival;
+            if started_after_arrival || response.begun.elapsed() < max_age {
+                return Ok(response.page.clone());
+            }
         }
-        let (number, begun) = (self.begun.fetch_add(1, Ordering::SeqCst) + 1, Instant::now());
-        let page = make.await?;
-        *last = Some(MadePage { number, begun, page: page.clone() });
-        Ok(page)
+
+        // Other requests wait for the lock in the meantime.
+        let generation = self.begun.fetch_add(1, Ordering::SeqCst) + 1;
+        let started_at = Instant::now();
+        let body = generate.await?;
+
+        *cache = Some(MadePage { number: generation, begun: started_at, page: body.clone() });
+        Ok(body)
     }
 }
 
@@ -59,32 +65,37 @@ mod tests {
 
     #[tokio::test]
     async fn waiting_requests_share_the_next_response() {
-        let (page, made) = (SharedPage::default(), Cell::new(0_u8));
+        let coalescer = SharedPage::default();
+        let generations = Cell::new(0_u8);
         let get = || {
-            page.get(async {
-                made.set(made.get() + 1);
-                let number = made.get();
+            coalescer.get(async {
+                generations.set(generations.get() + 1);
+                let generation = generations.get();
                 tokio::task::yield_now().await;
-                Ok::<_, Infallible>(Bytes::copy_from_slice(&[number]))
+                Ok::<_, Infallible>(Bytes::copy_from_slice(&[generation]))
             })
         };
-        let pages = futures_util::future::join_all((0..10).map(|_| get())).await;
-        let pages: Vec<u8> = pages.into_iter().map(|page| page.unwrap()[0]).collect();
-        assert_eq!(pages, [1, 2, 2, 2, 2, 2, 2, 2, 2, 2]);
+
+        let responses = futures_util::future::join_all((0..10).map(|_| get())).await;
+
+        let bodies: Vec<u8> = responses.into_iter().map(|response| response.unwrap()[0]).collect();
+        assert_eq!(bodies, [1, 2, 2, 2, 2, 2, 2, 2, 2, 2]);
         assert_eq!(get().await.unwrap()[0], 3, "a later request gets a new response");
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_request_may_accept_an_older_response() {
-        let page = SharedPage::default();
+        let coalescer = SharedPage::default();
         let get = async |max_age, text: &'static str| {
-            let make = async { Ok::<_, Infallible>(Bytes::from_static(text.as_bytes())) };
-            page.get_recent(Duration::from_secs(max_age), make).await.unwrap()
+            let generate = async { Ok::<_, Infallible>(Bytes::from_static(text.as_bytes())) };
+            coalescer.get_recent(Duration::from_secs(max_age), generate).await.unwrap()
         };
         assert_eq!(get(2, "first").await, "first");
+
         tokio::time::advance(Duration::from_secs(1)).await;
         assert_eq!(get(2, "second").await, "first");
         assert_eq!(get(0, "third").await, "third");
+
         tokio::time::advance(Duration::from_secs(2)).await;
         assert_eq!(get(2, "fourth").await, "fourth");
     }

@@ -28,19 +28,20 @@ async fn listener() -> (TcpListener, SocketAddr) {
 
 /// Runs `test` against a minimal server.
 async fn with_server(listeners: Listeners, test: impl Future<Output = ()>) {
-    let large = "x".repeat(64 << 20);
-    let pages = Router::new()
+    let large_body = "x".repeat(64 << 20);
+    let router = Router::new()
         .route("/healthz", get(async || "alive\n"))
-        .route("/large", get(move || std::future::ready(large.clone())));
+        .route("/large", get(move || std::future::ready(large_body.clone())));
+
     let stop = CancellationToken::new();
     let test = async {
         test.await;
         stop.cancel();
     };
-    let served = async {
-        tokio::join!(server::serve(listeners, pages, crate::clients::files::for_pages, stop.clone()), test)
+    let server_and_test = async {
+        tokio::join!(server::serve(listeners, router, crate::clients::files::for_pages, stop.clone()), test)
     };
-    timeout(LIMIT, served).await.expect("silent clients block others");
+    timeout(LIMIT, server_and_test).await.expect("silent clients block others");
 }
 
 /// Advances the clock, then resumes it. A paused clock would also jump while the test waits for a socket.
@@ -53,34 +54,35 @@ async fn skip(time: Duration) {
 async fn is_alive(mut stream: impl AsyncRead + AsyncWrite + Unpin) {
     stream.write_all(b"GET /healthz HTTP/1.0\r\n\r\n").await.unwrap();
     stream.flush().await.unwrap();
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).await.unwrap();
-    assert!(answer.ends_with("\r\n\r\nalive\n"), "{answer}");
+
+    let mut response = String::new();
+    stream.read_to_string(&mut response).await.unwrap();
+    assert!(response.ends_with("\r\n\r\nalive\n"), "{response}");
 }
 
 #[tokio::test]
 async fn silent_clients_do_not_block_others() {
     let (listener, address) = listener().await;
     with_server(Listeners::from(listener), async {
-        let mut silent = join_all((0..SILENT).map(|_| TcpStream::connect(address))).await;
+        let mut silent_clients = join_all((0..SILENT).map(|_| TcpStream::connect(address))).await;
         is_alive(TcpStream::connect(address).await.unwrap()).await;
+
         skip(Duration::from_secs(10)).await;
-        assert_eq!(
-            silent[0].as_mut().unwrap().read(&mut [0]).await.unwrap(),
-            0,
-            "the oldest connection is closed"
-        );
+        let bytes_read = silent_clients[0].as_mut().unwrap().read(&mut [0]).await.unwrap();
+        assert_eq!(bytes_read, 0, "the oldest connection is closed");
     })
     .await;
 }
 
 #[tokio::test]
 async fn silent_tls_handshakes_do_not_block_others() {
-    let (tls, (listener, address)) = (Tls::new(), listener().await);
+    let tls = Tls::new();
+    let (listener, address) = listener().await;
     let acceptor =
         tls.certificates(&tls.server()).await.acceptor(ClientCertificate::Required).within(2 * LIMIT);
+
     with_server(Listeners::with_tls(listener, acceptor), async {
-        let _silent = join_all((0..SILENT).map(|_| TcpStream::connect(address))).await;
+        let _silent_clients = join_all((0..SILENT).map(|_| TcpStream::connect(address))).await;
         is_alive(tls.dial(address, None).await.unwrap()).await;
     })
     .await;
@@ -92,6 +94,7 @@ async fn a_client_that_does_not_read_is_disconnected() {
     with_server(Listeners::from(listener), async {
         let mut client = TcpStream::connect(address).await.unwrap();
         client.write_all(b"GET /large HTTP/1.0\r\n\r\n").await.unwrap();
+
         // The kernel responds with a reset if bytes arrive on a connection that it has closed.
         while client.write_all(b" ").await.is_ok() {
             tokio::time::sleep(Duration::from_millis(50)).await;

@@ -40,7 +40,10 @@ pub(crate) enum ClientCertificate {
 /// `client_ca` signed the certificate and that the client has its private key.
 pub(crate) fn client_names(stream: &TlsStream) -> Vec<String> {
     let (_, session) = stream.get_ref();
-    let shown = session.peer_certificates().and_then(|chain| chain.first());
-    let certificate = shown.and_then(|der| Certificate::parse(der));
-    certificate.map(|certificate| certificate.names()).unwrap_or_default()
+    let Some([leaf_der, ..]) = session.peer_certificates() else { return Vec::new() };
+
+    match Certificate::parse(leaf_der) {
+        Some(certificate) => certificate.names(),
+        None => Vec::new(),
+    }
 }

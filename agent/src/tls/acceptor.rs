@@ -64,26 +64,31 @@ impl Acceptor {
 
     /// Overrides the handshake timeout.
     #[cfg(test)]
-    pub(crate) fn within(self, limit: Duration) -> Self {
-        Self { limit, ..self }
+    pub(crate) fn within(self, handshake_timeout: Duration) -> Self {
+        Self { limit: handshake_timeout, ..self }
     }
 
     /// Performs the handshake.
     pub(crate) async fn accept(&self, stream: TcpStream) -> Result<TlsStream, HandshakeError> {
         let deadline = Instant::now() + self.limit;
-        let late = |_| HandshakeError::Time(self.limit);
-        let mut first = [0];
-        match timeout_at(deadline, stream.peek(&mut first)).await.map_err(late)? {
-            Ok(1) if first[0] == HANDSHAKE_RECORD => {}
+        let timeout_error = |_| HandshakeError::Time(self.limit);
+
+        // Only peek, so that the handshake or the caller can still read the byte.
+        let mut first_byte = [0];
+        match timeout_at(deadline, stream.peek(&mut first_byte)).await.map_err(timeout_error)? {
+            Ok(1) if first_byte[0] == HANDSHAKE_RECORD => {}
             Ok(1) => return Err(HandshakeError::NotTls(stream)),
             Ok(_) | Err(_) => return Err(HandshakeError::Left),
         }
-        let accepting = TlsAcceptor::from(Arc::clone(&self.config))
+
+        let handshake = TlsAcceptor::from(Arc::clone(&self.config))
             .accept_with(Socket::new(stream), |session| session.set_buffer_limit(Some(SEND_BUFFER_BYTES)));
-        let (error, mut stream) = match timeout_at(deadline, accepting.into_fallible()).await.map_err(late)? {
+        let result = timeout_at(deadline, handshake.into_fallible()).await.map_err(timeout_error)?;
+        let (error, mut stream) = match result {
             Ok(stream) => return Ok(Box::new(stream)),
-            Err(failed) => failed,
+            Err(failure) => failure,
         };
+
         // Give the client time to read the alert.
         linger(&mut stream).await;
         Err(HandshakeError::Failed(self.words(&error)))
@@ -91,9 +96,11 @@ impl Acceptor {
 
     /// Describes a failed handshake, and what to do about it.
     fn words(&self, error: &io::Error) -> String {
-        let own = self.files.identity.cert.display();
-        let rustls = error.get_ref().and_then(|inner| inner.downcast_ref::<Error>());
-        match (rustls, self.files.client_ca.as_deref().map(Path::display)) {
+        let cert_file = self.files.identity.cert.display();
+        let client_ca = self.files.client_ca.as_deref().map(Path::display);
+        let tls_error = error.get_ref().and_then(|inner| inner.downcast_ref::<Error>());
+
+        match (tls_error, client_ca) {
             (Some(Error::NoCertificatesPresented), Some(ca)) => {
                 format!("the client sent no certificate, but this port requires one signed by a CA in {ca}")
             }
@@ -105,21 +112,23 @@ impl Acceptor {
             ) => {
                 format!("the client certificate is not signed by a CA in {ca}")
             }
-            (Some(Error::InvalidCertificate(fault)), Some(_)) => {
-                format!("the client certificate was rejected: {fault}")
+            (Some(Error::InvalidCertificate(reason)), Some(_)) => {
+                format!("the client certificate was rejected: {reason}")
             }
             (Some(Error::AlertReceived(AlertDescription::UnknownCA)), _) => {
                 format!(
-                    "the client does not trust the CA that signed {own}: add the CA certificate to its trust store"
+                    "the client does not trust the CA that signed {cert_file}: add the CA certificate to its trust store"
                 )
             }
             (Some(Error::AlertReceived(alert)), _) => {
-                format!("the client rejected our certificate {own} (alert {alert:?}): check the client's log")
+                format!(
+                    "the client rejected our certificate {cert_file} (alert {alert:?}): check the client's log"
+                )
             }
-            (Some(Error::PeerIncompatible(fault)), _) => {
-                format!("no common TLS version or cipher: this node supports TLS 1.2 and 1.3 ({fault:?})")
+            (Some(Error::PeerIncompatible(reason)), _) => {
+                format!("no common TLS version or cipher: this node supports TLS 1.2 and 1.3 ({reason:?})")
             }
-            (Some(fault), _) => format!("the TLS handshake failed: {fault}"),
+            (Some(reason), _) => format!("the TLS handshake failed: {reason}"),
             (None, _) if error.kind() == io::ErrorKind::UnexpectedEof => {
                 "the client disconnected during the TLS handshake: check the client's log".to_owned()
             }
@@ -130,8 +139,9 @@ impl Acceptor {
 
 /// Reads until the client closes the connection, or until the time limit.
 pub(crate) async fn linger(stream: &mut (impl AsyncRead + Unpin)) {
-    let mut scrap = vec![0; 1024];
-    let until_closed = async { while matches!(stream.read(&mut scrap).await, Ok(1..)) {} };
+    let mut discard_buffer = vec![0; 1024];
+    let read_until_closed = async { while matches!(stream.read(&mut discard_buffer).await, Ok(1..)) {} };
+
     // After the time limit, the caller closes the connection.
-    drop(timeout(LINGER, until_closed).await);
+    drop(timeout(LINGER, read_until_closed).await);
 }

@@ -39,7 +39,7 @@ impl Listeners {
         plain: impl IntoIterator<Item = TcpListener>,
         tls: impl IntoIterator<Item = TcpListener>,
     ) -> Self {
-        Self { plain: Arc::from_iter(plain), tls: Arc::from_iter(tls), ..Self::default() }
+        Self { plain: plain.into_iter().collect(), tls: tls.into_iter().collect(), ..Self::default() }
     }
 
     pub(crate) fn with_http2(self) -> Self {
@@ -65,23 +65,25 @@ impl Accept for Listeners {
     type Accepted = (TcpStream, SocketAddr, ListenerKind);
 
     async fn accept(&self) -> io::Result<Self::Accepted> {
-        let plain = async {
+        let accept_plain = async {
             let (stream, peer) = accept_any(&self.plain).await?;
             Ok((stream, peer, ListenerKind::Plain))
         };
-        let tls = async {
+
+        let accept_tls = async {
             let (stream, peer) = accept_any(&self.tls).await?;
-            let acceptor = self.acceptor.as_ref().and_then(|current| current());
-            let acceptor = acceptor.ok_or_else(|| io::Error::other("the node has no certificate"))?;
-            Ok((
-                stream,
-                peer,
-                ListenerKind::Tls(if self.has_http2 { acceptor.offering_http2() } else { acceptor }),
-            ))
+            let Some(mut acceptor) = self.acceptor.as_ref().and_then(|get_acceptor| get_acceptor()) else {
+                return Err(io::Error::other("the node has no certificate"));
+            };
+            if self.has_http2 {
+                acceptor = acceptor.offering_http2();
+            }
+            Ok((stream, peer, ListenerKind::Tls(acceptor)))
         };
+
         tokio::select! {
-            accepted = plain => accepted,
-            accepted = tls => accepted,
+            result = accept_plain => result,
+            result = accept_tls => result,
         }
     }
 }
@@ -90,7 +92,9 @@ async fn accept_any(listeners: &[TcpListener]) -> io::Result<(TcpStream, SocketA
     if listeners.is_empty() {
         return pending().await;
     }
-    select_all(listeners.iter().map(|listener| Box::pin(listener.accept()))).await.0
+
+    let (result, ..) = select_all(listeners.iter().map(|listener| Box::pin(listener.accept()))).await;
+    result
 }
 
 impl From<TcpListener> for Listeners {

@@ -29,12 +29,12 @@ pub(crate) enum CertificateSetError {
     #[error(transparent)]
     File(#[from] FileError),
     /// Each file is valid, but rustls rejects the configuration.
-    #[error("cannot set up TLS with {file}: {fault}")]
+    #[error("cannot set up TLS with {file}: {message}")]
     Config {
         /// The certificate's file.
         file: String,
         /// The rustls error message.
-        fault: String,
+        message: String,
     },
 }
 
@@ -42,19 +42,19 @@ impl CertificateSet {
     /// Reads `files`.
     pub(super) async fn read(files: &TlsServer, clock: &Clock) -> Result<Self, CertificateSetError> {
         let identity = Identity::read(&files.identity).await?;
-        let clients = match &files.client_ca {
+        let client_cas = match &files.client_ca {
             Some(file) => Some(Authorities::read(file).await?),
             None => None,
         };
-        let config = |client| config(&identity, clients.as_ref(), client, clock);
-        let required = config(ClientCertificate::Required)?;
-        let optional = config(ClientCertificate::Optional)?;
+
+        let required = config(&identity, client_cas.as_ref(), ClientCertificate::Required, clock)?;
+        let optional = config(&identity, client_cas.as_ref(), ClientCertificate::Optional, clock)?;
         Ok(Self { identity, required, optional })
     }
 
     /// The rustls configuration for a listener.
-    pub(super) fn config(&self, client: ClientCertificate) -> Arc<ServerConfig> {
-        Arc::clone(match client {
+    pub(super) fn config(&self, policy: ClientCertificate) -> Arc<ServerConfig> {
+        Arc::clone(match policy {
             ClientCertificate::Required => &self.required,
             ClientCertificate::Optional => &self.optional,
         })
@@ -63,30 +63,34 @@ impl CertificateSet {
 
 fn config(
     identity: &Identity,
-    clients: Option<&Authorities>,
-    client: ClientCertificate,
+    client_cas: Option<&Authorities>,
+    policy: ClientCertificate,
     clock: &Clock,
 ) -> Result<Arc<ServerConfig>, CertificateSetError> {
-    let fail = |fault: &dyn std::fmt::Display| CertificateSetError::Config {
+    let config_error = |error: &dyn std::fmt::Display| CertificateSetError::Config {
         file: identity.file().display().to_string(),
-        fault: fault.to_string(),
+        message: error.to_string(),
     };
-    let time = Arc::new(WallTime(clock.clone()));
-    let builder = ServerConfig::builder_with_details(provider(), time)
+
+    let time_provider = Arc::new(TlsTimeProvider(clock.clone()));
+    let builder = ServerConfig::builder_with_details(provider(), time_provider)
         .with_safe_default_protocol_versions()
-        .map_err(|fault| fail(&fault))?;
-    let builder = match clients {
+        .map_err(|error| config_error(&error))?;
+
+    let builder = match client_cas {
         None => builder.with_no_client_auth(),
         Some(authorities) => {
-            let verifier = WebPkiClientVerifier::builder_with_provider(authorities.roots(), provider());
-            let verifier = match client {
-                ClientCertificate::Required => verifier,
-                ClientCertificate::Optional => verifier.allow_unauthenticated(),
-            };
-            builder.with_client_cert_verifier(verifier.build().map_err(|fault| fail(&fault))?)
+            let mut verifier_builder =
+                WebPkiClientVerifier::builder_with_provider(authorities.roots(), provider());
+            if policy == ClientCertificate::Optional {
+                verifier_builder = verifier_builder.allow_unauthenticated();
+            }
+            let verifier = verifier_builder.build().map_err(|error| config_error(&error))?;
+            builder.with_client_cert_verifier(verifier)
         }
     };
     let mut config = builder.with_cert_resolver(Arc::new(SingleCertAndKey::from(identity.certified_key())));
+
     // Disable session resumption, which would use memory and skip client certificate verification. Also, a client that
     // closes without reading its session ticket would reset the connection.
     config.session_storage = Arc::new(NoServerSessionStorage {});
@@ -96,9 +100,9 @@ fn config(
 
 /// The agent's clock, for rustls.
 #[derive(Debug)]
-struct WallTime(Clock);
+struct TlsTimeProvider(Clock);
 
-impl TimeProvider for WallTime {
+impl TimeProvider for TlsTimeProvider {
     fn current_time(&self) -> Option<UnixTime> {
         let now = u64::try_from(self.0.now_seconds()).ok()?;
         Some(UnixTime::since_unix_epoch(Duration::from_secs(now)))

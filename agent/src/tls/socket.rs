@@ -30,7 +30,7 @@ impl Socket {
             ready!(poll_ready(&self.0, cx))?;
             match io(&self.0) {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
-                done => return Poll::Ready(done),
+                result => return Poll::Ready(result),
             }
         }
     }
@@ -51,10 +51,10 @@ impl AsRef<TcpStream> for Socket {
 
 impl AsyncRead for Socket {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        let read =
+        let poll =
             self.poll_io(cx, TcpStream::poll_read_ready, |stream| stream.try_read(buf.initialize_unfilled()));
-        let read = ready!(read)?;
-        buf.advance(read);
+        let bytes_read = ready!(poll)?;
+        buf.advance(bytes_read);
         Poll::Ready(Ok(()))
     }
 }
@@ -67,9 +67,9 @@ impl AsyncWrite for Socket {
     fn poll_write_vectored(
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,
-        pieces: &[IoSlice<'_>],
+        slices: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        self.poll_io(cx, TcpStream::poll_write_ready, |stream| stream.try_write_vectored(pieces))
+        self.poll_io(cx, TcpStream::poll_write_ready, |stream| stream.try_write_vectored(slices))
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -85,7 +85,7 @@ impl AsyncWrite for Socket {
         Poll::Ready(match SockRef::from(&*self.0).shutdown(Shutdown::Write) {
             // The peer is gone, so there is nobody to send a FIN to.
             Err(error) if error.kind() == io::ErrorKind::NotConnected => Ok(()),
-            done => done,
+            result => result,
         })
     }
 }

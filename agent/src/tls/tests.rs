@@ -34,14 +34,14 @@ pub(crate) struct Rig {
 
 impl Rig {
     pub(crate) fn new() -> Self {
-        let rig = Self {
+        let fixture = Self {
             dir: TempDir::new().unwrap(),
             ca: Authority::new("our ca"),
             metrics: Arc::new(Metrics::new().unwrap()),
             now_ms: Arc::new(AtomicI64::new(Clock::system().now_ms())),
         };
-        rig.ca.issue(Leaf::named(&["localhost"])).files(rig.dir.path(), "server");
-        rig
+        fixture.ca.issue(Leaf::named(&["localhost"])).files(fixture.dir.path(), "server");
+        fixture
     }
 
     /// The listeners' TLS settings in the topology.
@@ -79,8 +79,8 @@ impl Rig {
     ) -> Result<ClientStream, String> {
         let files = TlsFiles::read(&self.client(identity)).await.unwrap();
         let stream = TcpStream::connect(address).await.unwrap();
-        let begun = timeout(LIMIT, files.begin(stream, "localhost")).await.expect("the handshake ends");
-        begun.map_err(|error| error.to_string())
+        let handshake = timeout(LIMIT, files.begin(stream, "localhost")).await.expect("the handshake ends");
+        handshake.map_err(|error| error.to_string())
     }
 
     fn file(&self, name: &str) -> PathBuf {
@@ -89,104 +89,112 @@ impl Rig {
 
     /// The value of a certificate gauge.
     fn metric(&self, name: &str) -> i64 {
-        let line = format!("{name}{{file=\"{}\"}} ", self.file("server.pem").display());
+        let prefix = format!("{name}{{file=\"{}\"}} ", self.file("server.pem").display());
         let text = String::from_utf8(self.metrics.text().unwrap()).unwrap();
-        let value = text.lines().find_map(|found| found.strip_prefix(&line));
-        value.unwrap_or_else(|| panic!("no {line} in {text}")).parse().unwrap()
+        let value = text.lines().find_map(|line| line.strip_prefix(&prefix));
+        value.unwrap_or_else(|| panic!("no {prefix} in {text}")).parse().unwrap()
     }
 }
 
 /// Runs both ends of one handshake. Returns the text that the client received and the names that the server
 /// saw.
 async fn shake_hands(
-    rig: &Rig,
+    fixture: &Rig,
     acceptor: &Acceptor,
     identity: Option<&Issued>,
 ) -> (Result<String, String>, Result<Vec<String>, String>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
-    let serve = async {
+
+    let server = async {
         let (stream, _) = listener.accept().await.unwrap();
         let mut stream = acceptor.accept(stream).await.map_err(|error| error.to_string())?;
         stream.write_all(b"welcome").await.unwrap();
         stream.shutdown().await.unwrap();
         Ok(client_names(&stream))
     };
-    let dial = async {
-        let mut stream = rig.dial(address, identity).await?;
-        let mut heard = String::new();
-        stream.read_to_string(&mut heard).await.map_err(|error| error.to_string())?;
-        Ok(heard)
+
+    let client = async {
+        let mut stream = fixture.dial(address, identity).await?;
+        let mut greeting = String::new();
+        stream.read_to_string(&mut greeting).await.map_err(|error| error.to_string())?;
+        Ok(greeting)
     };
-    tokio::join!(dial, serve)
+
+    tokio::join!(client, server)
 }
 
 #[tokio::test]
 async fn mutual_tls_admits_only_certificates_of_the_ca() {
-    let rig = Rig::new();
-    let certificates = rig.certificates(&rig.mutual()).await;
-    let (required, optional) = (
-        certificates.acceptor(ClientCertificate::Required),
-        certificates.acceptor(ClientCertificate::Optional),
-    );
-    let ours = rig.ca.issue(Leaf { common_name: "web-1".into(), ..Leaf::named(&["web-1.test"]) });
-    let strange = Authority::new("strange").issue(Leaf::named(&["web-1.test"]));
-    let expired = rig.ca.issue(Leaf { days: (2020, 2021), ..Leaf::named(&["web-1.test"]) });
+    let fixture = Rig::new();
+    let certificates = fixture.certificates(&fixture.mutual()).await;
+    let required = certificates.acceptor(ClientCertificate::Required);
+    let optional = certificates.acceptor(ClientCertificate::Optional);
+    let trusted_cert = fixture.ca.issue(Leaf { common_name: "web-1".into(), ..Leaf::named(&["web-1.test"]) });
+    let untrusted_cert = Authority::new("strange").issue(Leaf::named(&["web-1.test"]));
+    let expired_cert = fixture.ca.issue(Leaf { days: (2020, 2021), ..Leaf::named(&["web-1.test"]) });
 
     for acceptor in [&required, &optional] {
-        let (heard, seen) = shake_hands(&rig, acceptor, Some(&ours)).await;
-        assert_eq!(
-            (heard, seen),
-            (Ok("welcome".to_owned()), Ok(vec!["web-1.test".to_owned(), "web-1".to_owned()]))
-        );
+        let (client_result, server_result) = shake_hands(&fixture, acceptor, Some(&trusted_cert)).await;
+        assert_eq!(client_result.unwrap(), "welcome");
+        assert_eq!(server_result.unwrap(), ["web-1.test", "web-1"]);
 
-        let (heard, seen) = shake_hands(&rig, acceptor, Some(&strange)).await;
-        assert!(heard.unwrap_err().contains("it may have rejected our client certificate"));
-        let ca = rig.file("ca.pem");
-        let fix = format!("the client certificate is not signed by a CA in {}", ca.display());
-        assert_eq!(seen, Err(fix));
+        let (client_result, server_result) = shake_hands(&fixture, acceptor, Some(&untrusted_cert)).await;
+        assert!(client_result.unwrap_err().contains("it may have rejected our client certificate"));
+        let ca = fixture.file("ca.pem");
+        let expected = format!("the client certificate is not signed by a CA in {}", ca.display());
+        assert_eq!(server_result, Err(expected));
 
-        let (_, seen) = shake_hands(&rig, acceptor, Some(&expired)).await;
-        let seen = seen.unwrap_err();
-        assert!(seen.contains("the client certificate was rejected") && seen.contains("expired"), "{seen}");
+        let (_, server_result) = shake_hands(&fixture, acceptor, Some(&expired_cert)).await;
+        let error = server_result.unwrap_err();
+        assert!(error.contains("the client certificate was rejected"), "{error}");
+        assert!(error.contains("expired"), "{error}");
     }
 
-    let (heard, seen) = shake_hands(&rig, &required, None).await;
-    let heard = heard.unwrap_err();
-    assert!(heard.contains("a client certificate is required"), "{heard}");
-    assert!(heard.contains("set tls.cert and tls.key"), "{heard}");
-    assert!(seen.unwrap_err().starts_with("the client sent no certificate, but this port requires one"));
+    let (client_result, server_result) = shake_hands(&fixture, &required, None).await;
+    let error = client_result.unwrap_err();
+    assert!(error.contains("a client certificate is required"), "{error}");
+    assert!(error.contains("set tls.cert and tls.key"), "{error}");
+    assert!(
+        server_result.unwrap_err().starts_with("the client sent no certificate, but this port requires one")
+    );
 
-    let (heard, seen) = shake_hands(&rig, &optional, None).await;
-    assert_eq!((heard, seen), (Ok("welcome".to_owned()), Ok(Vec::new())));
+    let (client_result, server_result) = shake_hands(&fixture, &optional, None).await;
+    assert_eq!(client_result.unwrap(), "welcome");
+    assert_eq!(server_result, Ok(Vec::new()));
 }
 
 #[tokio::test]
 async fn without_a_client_ca_no_certificate_is_requested() {
-    let rig = Rig::new();
-    let certificates = rig.certificates(&rig.server()).await;
-    let ours = rig.ca.issue(Leaf::named(&["web-1.test"]));
-    let shaken = shake_hands(&rig, &certificates.acceptor(ClientCertificate::Required), Some(&ours)).await;
-    assert_eq!(shaken, (Ok("welcome".to_owned()), Ok(Vec::new())));
+    let fixture = Rig::new();
+    let certificates = fixture.certificates(&fixture.server()).await;
+    let trusted_cert = fixture.ca.issue(Leaf::named(&["web-1.test"]));
+
+    let results =
+        shake_hands(&fixture, &certificates.acceptor(ClientCertificate::Required), Some(&trusted_cert)).await;
+    assert_eq!(results, (Ok("welcome".to_owned()), Ok(Vec::new())));
 }
 
-/// Returns the listener's error for a client that writes `opening`.
-async fn verdict_on(opening: &[u8]) -> String {
-    let rig = Rig::new();
-    let certificates = rig.certificates(&rig.server()).await;
+/// Returns the listener's error for a client that writes `first_bytes`.
+async fn verdict_on(first_bytes: &[u8]) -> String {
+    let fixture = Rig::new();
+    let certificates = fixture.certificates(&fixture.server()).await;
     let acceptor = certificates.acceptor(ClientCertificate::Required).within(Duration::from_millis(100));
+
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let mut client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
-    client.write_all(opening).await.unwrap();
+    client.write_all(first_bytes).await.unwrap();
+
     let (stream, _) = listener.accept().await.unwrap();
     timeout(LIMIT, acceptor.accept(stream)).await.unwrap().unwrap_err().to_string()
 }
 
 #[tokio::test]
 async fn clients_without_tls_and_slow_clients_get_different_errors() {
-    let plain = "the client is not using TLS, but this port requires it: enable TLS, or use a plaintext port";
-    assert_eq!(verdict_on(b"CONNECT\n\n\0").await, plain);
-    assert_eq!(verdict_on(b"a 1 1700000001\n").await, plain);
+    let not_tls_error =
+        "the client is not using TLS, but this port requires it: enable TLS, or use a plaintext port";
+    assert_eq!(verdict_on(b"CONNECT\n\n\0").await, not_tls_error);
+    assert_eq!(verdict_on(b"a 1 1700000001\n").await, not_tls_error);
     assert_eq!(verdict_on(b"").await, "no TLS handshake within 100ms");
     assert_eq!(verdict_on(b"\x16\x03\x01\x02").await, "no TLS handshake within 100ms");
     assert!(verdict_on(b"\x16GET / HTTP/1.1\r\n\r\n").await.starts_with("the TLS handshake failed: "));
@@ -194,164 +202,192 @@ async fn clients_without_tls_and_slow_clients_get_different_errors() {
 
 #[tokio::test]
 async fn the_error_for_a_client_that_does_not_trust_us_explains_it() {
-    let rig = Rig::new();
-    let certificates = rig.certificates(&rig.server()).await;
+    let fixture = Rig::new();
+    let certificates = fixture.certificates(&fixture.server()).await;
     let acceptor = certificates.acceptor(ClientCertificate::Required);
     let mut stranger = Rig::new();
     stranger.dir = TempDir::new().unwrap();
-    let (heard, seen) = shake_hands(&stranger, &acceptor, None).await;
-    assert!(heard.is_err());
-    let file = rig.file("server.pem").display().to_string();
-    let seen = seen.unwrap_err();
-    assert!(seen.contains(&file), "{seen}");
+
+    let (client_result, server_result) = shake_hands(&stranger, &acceptor, None).await;
+
+    assert!(client_result.is_err());
+    let file = fixture.file("server.pem").display().to_string();
+    let error = server_result.unwrap_err();
+    assert!(error.contains(&file), "{error}");
 }
 
 #[tokio::test]
 async fn a_certificate_that_is_replaced_before_its_key_waits_for_the_key() {
-    let rig = Rig::new();
-    let certificates = rig.certificates(&rig.server()).await;
+    let fixture = Rig::new();
+    let certificates = fixture.certificates(&fixture.server()).await;
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let accept = async || {
         let (stream, _) = listener.accept().await.unwrap();
         certificates.acceptor(ClientCertificate::Required).accept(stream).await.unwrap()
     };
-    let serial = |stream: &TlsStream| stream.get_ref().1.server_name().map(str::to_owned);
-    let (old_client, old_server) = tokio::join!(rig.dial(address, None), accept());
-    let (mut old_client, mut old_server) = (old_client.unwrap(), old_server);
-    assert_eq!(serial(&old_server).as_deref(), Some("localhost"));
-    let old_expiry = rig.metric("packetboat_certificate_expiry_seconds");
-    assert_eq!(rig.metric("packetboat_certificate_stale"), 0);
+    let server_name = |stream: &TlsStream| stream.get_ref().1.server_name().map(str::to_owned);
 
-    let new = rig.ca.issue(Leaf { days: (2020, 2100), ..Leaf::named(&["localhost"]) });
-    let new_key = new.key_pem.clone();
-    written(rig.dir.path(), "server.pem", &new.cert_pem);
-    certificates.poll(&rig.metrics).await;
-    assert_eq!(rig.metric("packetboat_certificate_stale"), 1);
+    let (old_client, mut old_server) = tokio::join!(fixture.dial(address, None), accept());
+    let mut old_client = old_client.unwrap();
+    assert_eq!(server_name(&old_server).as_deref(), Some("localhost"));
+    let old_expiry = fixture.metric("packetboat_certificate_expiry_seconds");
+    assert_eq!(fixture.metric("packetboat_certificate_stale"), 0);
+
+    let renewed_cert = fixture.ca.issue(Leaf { days: (2020, 2100), ..Leaf::named(&["localhost"]) });
+    let new_key = renewed_cert.key_pem.clone();
+    written(fixture.dir.path(), "server.pem", &renewed_cert.cert_pem);
+    certificates.poll(&fixture.metrics).await;
+    assert_eq!(fixture.metric("packetboat_certificate_stale"), 1);
     assert_eq!(
-        rig.metric("packetboat_certificate_expiry_seconds"),
+        fixture.metric("packetboat_certificate_expiry_seconds"),
         old_expiry,
         "the expiry of the certificate in use"
     );
-    let (client, _server) = tokio::join!(rig.dial(address, None), accept());
+    let (client, _server) = tokio::join!(fixture.dial(address, None), accept());
     client.expect("the old certificate is in use");
-    certificates.poll(&rig.metrics).await;
-    assert_eq!(rig.metric("packetboat_certificate_stale"), 1);
+    certificates.poll(&fixture.metrics).await;
+    assert_eq!(fixture.metric("packetboat_certificate_stale"), 1);
 
-    written(rig.dir.path(), "server.key", &new_key);
-    certificates.poll(&rig.metrics).await;
-    assert_eq!(rig.metric("packetboat_certificate_stale"), 0);
-    assert!(rig.metric("packetboat_certificate_expiry_seconds") < old_expiry - 365 * 24 * 3600);
-    let (client, _server) = tokio::join!(rig.dial(address, None), accept());
+    written(fixture.dir.path(), "server.key", &new_key);
+    certificates.poll(&fixture.metrics).await;
+    assert_eq!(fixture.metric("packetboat_certificate_stale"), 0);
+    assert!(fixture.metric("packetboat_certificate_expiry_seconds") < old_expiry - 365 * 24 * 3600);
+    let (client, _server) = tokio::join!(fixture.dial(address, None), accept());
     client.expect("the new certificate is in use");
 
+    // The session that started with the old certificate still works.
     old_client.write_all(b"still here").await.unwrap();
-    let mut heard = [0; 10];
-    old_server.read_exact(&mut heard).await.unwrap();
-    old_server.write_all(&heard).await.unwrap();
+    let mut echo = [0; 10];
+    old_server.read_exact(&mut echo).await.unwrap();
+    old_server.write_all(&echo).await.unwrap();
     old_server.flush().await.unwrap();
-    old_client.read_exact(&mut heard).await.unwrap();
-    assert_eq!(&heard, b"still here");
+    old_client.read_exact(&mut echo).await.unwrap();
+    assert_eq!(&echo, b"still here");
 }
 
 /// Replaces files, and returns whether the new set is in use afterwards.
-async fn is_taken(rig: &Rig, files: &TlsServer, exchange: impl FnOnce(&Rig)) -> bool {
-    let certificates = rig.certificates(files).await;
-    let before = certificates.config(ClientCertificate::Required);
-    exchange(rig);
-    certificates.poll(&rig.metrics).await;
-    let is_stale = rig.metric("packetboat_certificate_stale") == 1;
-    let is_taken = !Arc::ptr_eq(&before, &certificates.config(ClientCertificate::Required));
-    assert_ne!(is_taken, is_stale);
-    is_taken
+async fn is_taken(fixture: &Rig, files: &TlsServer, replace_files: impl FnOnce(&Rig)) -> bool {
+    let certificates = fixture.certificates(files).await;
+    let old_config = certificates.config(ClientCertificate::Required);
+
+    replace_files(fixture);
+    certificates.poll(&fixture.metrics).await;
+
+    let is_stale = fixture.metric("packetboat_certificate_stale") == 1;
+    let is_reloaded = !Arc::ptr_eq(&old_config, &certificates.config(ClientCertificate::Required));
+    assert_ne!(is_reloaded, is_stale);
+    is_reloaded
 }
 
 #[tokio::test]
 async fn only_valid_certificate_files_are_loaded() {
-    let renewed = |rig: &Rig, leaf| {
-        rig.ca.issue(leaf).files(rig.dir.path(), "server");
+    let renew = |fixture: &Rig, leaf| {
+        fixture.ca.issue(leaf).files(fixture.dir.path(), "server");
     };
-    let rig = Rig::new();
-    assert!(is_taken(&rig, &rig.server(), |rig| renewed(rig, Leaf::named(&["localhost"]))).await);
-    assert!(is_taken(&rig, &rig.mutual(), |rig| drop(rig.ca.file(rig.dir.path(), "ca"))).await);
+    let fixture = Rig::new();
+    assert!(
+        is_taken(&fixture, &fixture.server(), |fixture| renew(fixture, Leaf::named(&["localhost"]))).await
+    );
+    assert!(
+        is_taken(&fixture, &fixture.mutual(), |fixture| drop(fixture.ca.file(fixture.dir.path(), "ca")))
+            .await
+    );
 
     let expired = Leaf { days: (2020, 2021), ..Leaf::named(&["localhost"]) };
-    assert!(!is_taken(&rig, &rig.server(), |rig| renewed(rig, expired)).await);
+    assert!(!is_taken(&fixture, &fixture.server(), |fixture| renew(fixture, expired)).await);
 
-    let rig = Rig::new();
-    let remove = |rig: &Rig| std::fs::remove_file(rig.file("server.key")).unwrap();
-    assert!(!is_taken(&rig, &rig.server(), remove).await);
+    let fixture = Rig::new();
+    let remove_key = |fixture: &Rig| std::fs::remove_file(fixture.file("server.key")).unwrap();
+    assert!(!is_taken(&fixture, &fixture.server(), remove_key).await);
 
-    let rig = Rig::new();
-    let half = |rig: &Rig| {
-        let pem = std::fs::read_to_string(rig.file("server.pem")).unwrap();
-        std::fs::write(rig.file("server.pem"), &pem[..pem.len() / 2]).unwrap();
+    let fixture = Rig::new();
+    let truncate_cert = |fixture: &Rig| {
+        let pem = std::fs::read_to_string(fixture.file("server.pem")).unwrap();
+        std::fs::write(fixture.file("server.pem"), &pem[..pem.len() / 2]).unwrap();
     };
-    assert!(!is_taken(&rig, &rig.server(), half).await);
+    assert!(!is_taken(&fixture, &fixture.server(), truncate_cert).await);
 
-    let rig = Rig::new();
-    let mutual = rig.mutual();
-    assert!(!is_taken(&rig, &mutual, |rig| drop(written(rig.dir.path(), "ca.pem", "nothing"))).await);
+    let fixture = Rig::new();
+    let mutual = fixture.mutual();
+    assert!(
+        !is_taken(&fixture, &mutual, |fixture| drop(written(fixture.dir.path(), "ca.pem", "nothing"))).await
+    );
 }
 
 #[tokio::test]
 async fn a_certificate_that_is_not_valid_yet_is_loaded_once_it_is() {
-    let rig = Rig::new();
-    let certificates = rig.certificates(&rig.server()).await;
-    rig.ca.issue(Leaf { days: (2110, 2120), ..Leaf::named(&["localhost"]) }).files(rig.dir.path(), "server");
-    certificates.poll(&rig.metrics).await;
-    assert_eq!(rig.metric("packetboat_certificate_stale"), 1);
-    rig.now_ms.store(4_450_000_000_000, Ordering::Relaxed);
-    certificates.poll(&rig.metrics).await;
-    assert_eq!(rig.metric("packetboat_certificate_stale"), 0);
+    let fixture = Rig::new();
+    let certificates = fixture.certificates(&fixture.server()).await;
+
+    fixture
+        .ca
+        .issue(Leaf { days: (2110, 2120), ..Leaf::named(&["localhost"]) })
+        .files(fixture.dir.path(), "server");
+    certificates.poll(&fixture.metrics).await;
+    assert_eq!(fixture.metric("packetboat_certificate_stale"), 1);
+
+    fixture.now_ms.store(4_450_000_000_000, Ordering::Relaxed);
+    certificates.poll(&fixture.metrics).await;
+    assert_eq!(fixture.metric("packetboat_certificate_stale"), 0);
 }
 
 #[tokio::test]
 async fn the_time_until_expiry_is_shown_and_is_negative_afterwards() {
-    let rig = Rig::new();
-    let end = rustls::pki_types::CertificateDer::from_pem_file(rig.file("server.pem")).unwrap();
-    let end = Certificate::parse(&end).unwrap().not_after_seconds;
-    let certificates = rig.certificates(&rig.server()).await;
-    for left in [1000, 0, -5] {
-        rig.now_ms.store((end - left) * 1000, Ordering::Relaxed);
-        certificates.poll(&rig.metrics).await;
-        assert_eq!(rig.metric("packetboat_certificate_expiry_seconds"), left);
+    let fixture = Rig::new();
+    let der = rustls::pki_types::CertificateDer::from_pem_file(fixture.file("server.pem")).unwrap();
+    let expires_at = Certificate::parse(&der).unwrap().not_after_seconds;
+    let certificates = fixture.certificates(&fixture.server()).await;
+
+    for seconds_to_expiry in [1000, 0, -5] {
+        fixture.now_ms.store((expires_at - seconds_to_expiry) * 1000, Ordering::Relaxed);
+        certificates.poll(&fixture.metrics).await;
+        assert_eq!(fixture.metric("packetboat_certificate_expiry_seconds"), seconds_to_expiry);
     }
 }
 
 /// There is no other certificate, and the agent has other work besides its listeners.
 #[tokio::test]
 async fn an_expired_certificate_does_not_keep_an_agent_from_starting() {
-    let rig = Rig::new();
-    rig.ca.issue(Leaf { days: (2020, 2021), ..Leaf::named(&["localhost"]) }).files(rig.dir.path(), "server");
-    rig.certificates(&rig.server()).await;
-    assert!(rig.metric("packetboat_certificate_expiry_seconds") < 0);
+    let fixture = Rig::new();
+    fixture
+        .ca
+        .issue(Leaf { days: (2020, 2021), ..Leaf::named(&["localhost"]) })
+        .files(fixture.dir.path(), "server");
+
+    fixture.certificates(&fixture.server()).await;
+    assert!(fixture.metric("packetboat_certificate_expiry_seconds") < 0);
 }
 
 #[tokio::test]
 async fn a_key_of_another_certificate_keeps_an_agent_from_starting() {
-    let rig = Rig::new();
-    written(rig.dir.path(), "server.key", &rig.ca.issue(Leaf::named(&["localhost"])).key_pem);
-    let opened = Certificates::open(&rig.server(), Clock::system()).await;
-    let error = opened.unwrap_err().to_string();
-    let (key, cert) = (rig.file("server.key"), rig.file("server.pem"));
-    let fix = "does not match the certificate in";
-    assert_eq!(error, format!("the key file {} {fix} {}: replace both", key.display(), cert.display()));
+    let fixture = Rig::new();
+    written(fixture.dir.path(), "server.key", &fixture.ca.issue(Leaf::named(&["localhost"])).key_pem);
+
+    let result = Certificates::open(&fixture.server(), Clock::system()).await;
+
+    let error = result.unwrap_err().to_string();
+    let key = fixture.file("server.key");
+    let cert = fixture.file("server.pem");
+    let reason = "does not match the certificate in";
+    assert_eq!(error, format!("the key file {} {reason} {}: replace both", key.display(), cert.display()));
 }
 
 #[tokio::test]
 async fn metrics_also_show_the_certificates_of_links() {
-    let rig = Rig::new();
-    let identity = rig.server().identity;
-    let clock = Clock::manual(Arc::clone(&rig.now_ms));
+    let fixture = Rig::new();
+    let identity = fixture.server().identity;
+    let clock = Clock::manual(Arc::clone(&fixture.now_ms));
     let mut link = watch::LinkCertificate::new(identity);
-    link.poll(&clock, &rig.metrics).await;
-    assert_eq!(rig.metric("packetboat_certificate_stale"), 0);
-    let expiry = rig.metric("packetboat_certificate_expiry_seconds");
+
+    link.poll(&clock, &fixture.metrics).await;
+    assert_eq!(fixture.metric("packetboat_certificate_stale"), 0);
+    let expiry = fixture.metric("packetboat_certificate_expiry_seconds");
     assert!(expiry > 0);
-    written(rig.dir.path(), "server.key", "nothing");
-    rig.now_ms.fetch_add(7000, Ordering::Relaxed);
-    link.poll(&clock, &rig.metrics).await;
-    assert_eq!(rig.metric("packetboat_certificate_stale"), 1);
-    assert_eq!(rig.metric("packetboat_certificate_expiry_seconds"), expiry - 7);
+
+    written(fixture.dir.path(), "server.key", "nothing");
+    fixture.now_ms.fetch_add(7000, Ordering::Relaxed);
+    link.poll(&clock, &fixture.metrics).await;
+    assert_eq!(fixture.metric("packetboat_certificate_stale"), 1);
+    assert_eq!(fixture.metric("packetboat_certificate_expiry_seconds"), expiry - 7);
 }

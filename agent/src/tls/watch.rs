@@ -18,27 +18,29 @@ const POLL_EVERY: Duration = Duration::from_secs(1);
 
 /// Polls a node's certificates for changes until `stop`. A certificate shared by several links is checked once.
 pub(crate) async fn watch(
-    own: Option<Certificates>,
-    of_links: Vec<TlsIdentity>,
+    listener_certificate: Option<Certificates>,
+    link_identities: Vec<TlsIdentity>,
     clock: Clock,
     metrics: Arc<Metrics>,
     stop: CancellationToken,
 ) {
-    let mut links: Vec<LinkCertificate> = Vec::new();
-    for files in of_links {
-        if links.iter().all(|other| other.files != files) {
-            links.push(LinkCertificate::new(files));
+    let mut link_certificates: Vec<LinkCertificate> = Vec::new();
+    for files in link_identities {
+        if link_certificates.iter().all(|other| other.files != files) {
+            link_certificates.push(LinkCertificate::new(files));
         }
     }
+
     metrics.forget_certificates();
-    let mut tick = interval(POLL_EVERY);
-    tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    while stop.run_until_cancelled(tick.tick()).await.is_some() {
-        if let Some(own) = &own {
-            own.poll(&metrics).await;
+
+    let mut ticker = interval(POLL_EVERY);
+    ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    while stop.run_until_cancelled(ticker.tick()).await.is_some() {
+        if let Some(listener_certificate) = &listener_certificate {
+            listener_certificate.poll(&metrics).await;
         }
-        for link in &mut links {
-            link.poll(&clock, &metrics).await;
+        for certificate in &mut link_certificates {
+            certificate.poll(&clock, &metrics).await;
         }
     }
 }
@@ -61,19 +63,23 @@ impl LinkCertificate {
 
     /// Reads the files if they have changed, and sets the gauges in `metrics`.
     pub(super) async fn poll(&mut self, clock: &Clock, metrics: &Metrics) {
-        let seen = Some(FileFingerprints::of([self.files.cert.as_path(), &self.files.key].into_iter()).await);
-        if self.seen != seen {
-            self.seen = seen;
-            let read = Identity::read(&self.files).await;
-            self.is_stale = read.is_err();
-            match read {
+        let paths = [self.files.cert.as_path(), &self.files.key];
+        let fingerprints = FileFingerprints::of(paths.into_iter()).await;
+
+        if self.seen.as_ref() != Some(&fingerprints) {
+            self.seen = Some(fingerprints);
+            let result = Identity::read(&self.files).await;
+            self.is_stale = result.is_err();
+            match result {
                 Ok(identity) => self.not_after_seconds = Some(identity.certificate().not_after_seconds),
                 Err(reason) => {
                     tracing::warn!(%reason, "cannot load a link's client certificate; the link will be unable to reconnect")
                 }
             }
         }
-        let left = self.not_after_seconds.map(|end| end.saturating_sub(clock.now_seconds()));
-        metrics.certificate(&self.files.cert, left, self.is_stale);
+
+        let seconds_to_expiry =
+            self.not_after_seconds.map(|expires_at| expires_at.saturating_sub(clock.now_seconds()));
+        metrics.certificate(&self.files.cert, seconds_to_expiry, self.is_stale);
     }
 }

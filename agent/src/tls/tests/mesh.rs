@@ -24,9 +24,9 @@ struct Ports {
     eu_https: u16,
 }
 
-fn topology(rig: &Rig, ports: &Ports) -> String {
+fn topology(fixture: &Rig, ports: &Ports) -> String {
     let Ports { us_stomp, us_https, eu_stomp, eu_https } = ports;
-    let dir = rig.dir.path().display();
+    let dir = fixture.dir.path().display();
     format!(
         "mesh: acme
 agents:
@@ -46,65 +46,72 @@ agents:
 }
 
 /// Returns a node's response to a GET, or an empty string if the node is not listening yet.
-async fn get(rig: &Rig, identity: Option<&Issued>, port: u16, path: &str) -> String {
+async fn get(fixture: &Rig, identity: Option<&Issued>, port: u16, path: &str) -> String {
     let address = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
-    let files = TlsFiles::read(&rig.client(identity)).await.unwrap();
+    let files = TlsFiles::read(&fixture.client(identity)).await.unwrap();
     let Ok(stream) = TcpStream::connect(address).await else { return String::new() };
     let mut stream = files.begin(stream, "localhost").await.unwrap();
+
     stream.write_all(format!("GET {path} HTTP/1.0\r\n\r\n").as_bytes()).await.unwrap();
     stream.flush().await.unwrap();
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).await.unwrap();
-    answer
+
+    let mut response = String::new();
+    stream.read_to_string(&mut response).await.unwrap();
+    response
 }
 
 async fn wait_for_text(
-    rig: &Rig,
+    fixture: &Rig,
     identity: Option<&Issued>,
     port: u16,
     path: &str,
     expected: &str,
 ) -> String {
-    let mut answer = String::new();
-    let asked = async {
+    let mut response = String::new();
+    let poll = async {
         loop {
-            answer = get(rig, identity, port, path).await;
-            if answer.contains(expected) {
+            response = get(fixture, identity, port, path).await;
+            if response.contains(expected) {
                 break;
             }
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
-    let asked = timeout(LIMIT, asked).await;
-    assert!(asked.is_ok(), "no {expected:?} in {answer}");
-    answer
+
+    let result = timeout(LIMIT, poll).await;
+    assert!(result.is_ok(), "no {expected:?} in {response}");
+    response
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn agents_forward_over_mutual_tls_and_serve_metrics_over_https() {
-    let rig = Rig::new();
-    let client = rig.ca.issue(Leaf::named(&["localhost", "us.test"]));
-    client.files(rig.dir.path(), "client");
-    rig.ca.file(rig.dir.path(), "ca");
+    let fixture = Rig::new();
+    let client = fixture.ca.issue(Leaf::named(&["localhost", "us.test"]));
+    client.files(fixture.dir.path(), "client");
+    fixture.ca.file(fixture.dir.path(), "ca");
     // Links connect to a loopback node by IP address.
-    rig.ca.issue(Leaf::named(&["localhost", "127.0.0.1"])).files(rig.dir.path(), "server");
+    fixture.ca.issue(Leaf::named(&["localhost", "127.0.0.1"])).files(fixture.dir.path(), "server");
+
     let [us_stomp, us_https, eu_stomp, eu_https] = free_ports();
     let ports = Ports { us_stomp, us_https, eu_stomp, eu_https };
-    let mesh = Topology::parse(&topology(&rig, &ports)).unwrap();
+    let mesh = Topology::parse(&topology(&fixture, &ports)).unwrap();
     let stop = CancellationToken::new();
     let run = |name: &str| {
-        let (agent, stop) = (Setup::of_agent(&mesh, name).unwrap(), stop.clone());
+        let agent = Setup::of_agent(&mesh, name).unwrap();
+        let stop = stop.clone();
         async move { node::run(agent, Clock::system(), Reloads::never(), stop).await.unwrap() }
     };
+
     let test = async {
-        wait_for_text(&rig, None, ports.us_https, "/readyz", "accepting").await;
-        wait_for_text(&rig, Some(&client), ports.eu_https, "/readyz", "accepting").await;
+        wait_for_text(&fixture, None, ports.us_https, "/readyz", "accepting").await;
+        wait_for_text(&fixture, Some(&client), ports.eu_https, "/readyz", "accepting").await;
+
         let mut producer = TcpStream::connect((Ipv4Addr::LOCALHOST, ports.us_stomp)).await.unwrap();
-        let send =
+        let frames =
             "CONNECT\naccept-version:1.2\nhost:h\n\n\0SEND\ndestination:/queue/graphite\n\na 1 1700000001\0";
-        producer.write_all(send.as_bytes()).await.unwrap();
+        producer.write_all(frames.as_bytes()).await.unwrap();
         wait_for_text(
-            &rig,
+            &fixture,
             None,
             ports.us_https,
             "/metrics",
@@ -112,30 +119,32 @@ async fn agents_forward_over_mutual_tls_and_serve_metrics_over_https() {
         )
         .await;
 
-        let shown = get(&rig, Some(&client), ports.eu_https, "/metrics").await;
-        assert!(shown.starts_with("HTTP/1.0 200 OK"), "{shown}");
-        assert!(shown.contains("packetboat_accepted_metrics_total{input=\"node\"} 1"), "{shown}");
-        let dir = rig.dir.path().display();
+        let metrics = get(&fixture, Some(&client), ports.eu_https, "/metrics").await;
+        assert!(metrics.starts_with("HTTP/1.0 200 OK"), "{metrics}");
+        assert!(metrics.contains("packetboat_accepted_metrics_total{input=\"node\"} 1"), "{metrics}");
+        let dir = fixture.dir.path().display();
         assert!(
-            shown.contains(&format!("packetboat_certificate_stale{{file=\"{dir}/server.pem\"}} 0")),
-            "{shown}"
+            metrics.contains(&format!("packetboat_certificate_stale{{file=\"{dir}/server.pem\"}} 0")),
+            "{metrics}"
         );
         let expected = format!("packetboat_certificate_expiry_seconds{{file=\"{dir}/client.pem\"}} 2");
-        wait_for_text(&rig, None, ports.us_https, "/metrics", &expected).await;
+        wait_for_text(&fixture, None, ports.us_https, "/metrics", &expected).await;
 
         // A node with a `client_ca` serves nothing to a client without a certificate.
-        let files = TlsFiles::read(&rig.client(None)).await.unwrap();
+        let files = TlsFiles::read(&fixture.client(None)).await.unwrap();
         let stream = TcpStream::connect((Ipv4Addr::LOCALHOST, ports.eu_https)).await.unwrap();
         if let Ok(mut stream) = files.begin(stream, "localhost").await {
             assert!(stream.read(&mut [0]).await.is_err());
         }
 
-        let mut plain = TcpStream::connect((Ipv4Addr::LOCALHOST, ports.us_https)).await.unwrap();
-        plain.write_all(b"GET /metrics HTTP/1.0\r\n\r\n").await.unwrap();
-        let mut heard = String::new();
-        plain.read_to_string(&mut heard).await.unwrap();
-        assert!(heard.starts_with("HTTP/1.1 400 ") && heard.contains("use https://"), "{heard}");
+        let mut plain_client = TcpStream::connect((Ipv4Addr::LOCALHOST, ports.us_https)).await.unwrap();
+        plain_client.write_all(b"GET /metrics HTTP/1.0\r\n\r\n").await.unwrap();
+        let mut response = String::new();
+        plain_client.read_to_string(&mut response).await.unwrap();
+        assert!(response.starts_with("HTTP/1.1 400 ") && response.contains("use https://"), "{response}");
+
         stop.cancel();
     };
+
     tokio::join!(run("us"), run("eu"), test);
 }

@@ -5,8 +5,8 @@
 //! `packetboat-*` headers are trusted.
 //!
 //! Passcodes are stored as argon2 hashes (`stored_hash`, `hash_file`), which are deliberately slow to verify. `checker`
-//! limits the number of running and queued checks, `remembered` avoids most checks by caching results, and `penalties`
-//! applies backoff after failed logins. A cached correct passcode bypasses the backoff, so an attacker cannot lock out
+//! limits the number of running and queued checks, `passcode_cache` avoids most checks, and `login_backoff` delays
+//! attempts after failed logins. A cached correct passcode bypasses the backoff, so an attacker cannot lock out
 //! producers at the same address. To prevent user enumeration, an unknown login costs as much as a known one and gets
 //! the same response. No log line, error or `Debug` output contains a secret.
 
@@ -36,9 +36,9 @@ pub(crate) use hash_file::{LockedOutUser, check_hash_file};
 pub(crate) use peers::own_metrics;
 pub use peers::{OtherNode, Peers, TrustedPeer};
 pub use permissions::Permissions;
-pub(crate) use stored_hash::make as hash_passcode;
+pub(crate) use stored_hash::hash_passcode;
 #[cfg(test)]
-pub(crate) use stored_hash::tests::quick as quick_hash;
+pub(crate) use stored_hash::tests::quick_hash;
 pub use stored_hash::{HashFault, MakeError};
 
 use checker::{CheckPasscode, PasscodeChecker};
@@ -120,12 +120,12 @@ pub struct Admission {
 #[derive(Debug, thiserror::Error)]
 pub enum UsersError {
     /// A user's passcode hash is invalid.
-    #[error("the passcode_hash of user {login:?} {fault}")]
+    #[error("the passcode_hash of user {login:?} {error}")]
     Hash {
         /// The login of the user.
         login: String,
         /// The problem with the hash.
-        fault: HashFault,
+        error: HashFault,
     },
     /// The system's random number generator failed.
     #[error("cannot generate a random key")]
@@ -155,33 +155,45 @@ impl Users {
 
     /// Returns the users of a reloaded topology, preserving cached passcodes and failed-login state.
     pub(crate) fn reload(&self, users: &[User], clock: &Clock) -> Result<Self, UsersError> {
-        let Some(before) = self.0.as_ref().filter(|_| !users.is_empty()) else {
-            return Self::new(users, clock.clone());
-        };
-        let known = |user: &User| {
-            let mut user = KnownUser::new(user, clock)?;
-            if let Some(before) = before.users.iter().find(|before| before.login == user.login) {
-                user.remembered = Arc::clone(&before.remembered);
-            }
-            Ok(user)
-        };
-        Ok(Self(Some(Arc::new(LoginRules {
-            users: users.iter().map(known).collect::<Result<_, UsersError>>()?,
-            key: before.key.clone(),
-            checker: before.checker.clone(),
-            penalties: Arc::clone(&before.penalties),
-            wrong: Arc::clone(&before.wrong),
-        }))))
-    }
-
-    fn with_check(users: &[User], clock: &Clock, fits: CheckPasscode) -> Result<Self, UsersError> {
         if users.is_empty() {
             return Ok(Self::everybody());
         }
-        let users = users.iter().map(|user| KnownUser::new(user, clock)).collect::<Result<_, _>>()?;
-        let (key, checker) = (Key::draw()?, PasscodeChecker::new(fits));
-        let (penalties, wrong) = (Arc::default(), Arc::default());
-        Ok(Self(Some(Arc::new(LoginRules { users, key, checker, penalties, wrong }))))
+        let Some(previous) = &self.0 else {
+            return Self::new(users, clock.clone());
+        };
+
+        let mut accounts = Vec::new();
+        for user in users {
+            let mut account = KnownUser::new(user, clock)?;
+            if let Some(old_account) = previous.find_by_login(user.login.as_bytes()) {
+                account.remembered = Arc::clone(&old_account.remembered);
+            }
+            accounts.push(account);
+        }
+
+        let authenticator = LoginRules {
+            users: accounts,
+            key: previous.key.clone(),
+            checker: previous.checker.clone(),
+            penalties: Arc::clone(&previous.penalties),
+            wrong: Arc::clone(&previous.wrong),
+        };
+        Ok(Self(Some(Arc::new(authenticator))))
+    }
+
+    fn with_check(users: &[User], clock: &Clock, verify: CheckPasscode) -> Result<Self, UsersError> {
+        if users.is_empty() {
+            return Ok(Self::everybody());
+        }
+
+        let authenticator = LoginRules {
+            users: users.iter().map(|user| KnownUser::new(user, clock)).collect::<Result<_, _>>()?,
+            key: Key::draw()?,
+            checker: PasscodeChecker::new(verify),
+            penalties: Arc::default(),
+            wrong: Arc::default(),
+        };
+        Ok(Self(Some(Arc::new(authenticator))))
     }
 
     /// Polls the hash files, so that an error is reported before the user's next login.
@@ -200,7 +212,11 @@ impl Users {
     }
 
     fn hash_files(&self) -> impl Iterator<Item = &HashFile> {
-        self.0.iter().flat_map(|rules| &rules.users).filter_map(|user| match &user.passcode {
+        let users = match &self.0 {
+            Some(authenticator) => authenticator.users.as_slice(),
+            None => &[],
+        };
+        users.iter().filter_map(|user| match &user.passcode {
             UserPasscode::File(file) => Some(&**file),
             _ => None,
         })
@@ -208,88 +224,112 @@ impl Users {
 
     /// Authenticates a session. This can take several seconds, because checks may be queued and attempts after a
     /// failure are delayed. Cancel-safe.
-    pub async fn admit(&self, claim: Claim<'_>) -> Result<Admission, Denied> {
-        let Some(rules) = &self.0 else {
+    pub async fn admit(&self, attempt: Claim<'_>) -> Result<Admission, Denied> {
+        let Some(authenticator) = &self.0 else {
             return Ok(Admission { permissions: Permissions::of_everybody(), passcode: None });
         };
-        let login = claim.login.filter(|login| !login.is_empty());
-        if let Some(user) = rules.by_certificate(login, claim.certificate_names) {
+
+        let login = attempt.login.filter(|login| !login.is_empty());
+        if let Some(user) = authenticator.by_certificate(login, attempt.certificate_names) {
             return Ok(user.admitted(None));
         }
-        let (Some(login), Some(passcode)) = (login, claim.passcode) else {
+
+        let (Some(login), Some(passcode)) = (login, attempt.passcode) else {
             return Err(Denied::Anonymous);
         };
-        rules.by_passcode(login, passcode, network(claim.peer)).await
+        authenticator.by_passcode(login, passcode, network(attempt.peer)).await
     }
 
     /// Re-authenticates an open session after a reload. Succeeds if its user still has the same passcode, or a
     /// certificate in `certificate_names`. The permissions may have changed.
     pub async fn admit_again(
         &self,
-        before: &Admission,
+        previous: &Admission,
         certificate_names: &[String],
     ) -> Result<Admission, Denied> {
-        let Some(rules) = &self.0 else {
-            // If the session had a user, that user has been removed.
-            return if before.permissions.login().is_none() {
-                Ok(before.clone())
-            } else {
-                Err(Denied::Changed)
+        let login = previous.permissions.login();
+        let Some(authenticator) = &self.0 else {
+            return match login {
+                // The session's user has been removed.
+                Some(_) => Err(Denied::Changed),
+                None => Ok(previous.clone()),
             };
         };
-        let login = before.permissions.login().ok_or(Denied::Anonymous)?;
-        let user = rules.users.iter().find(|user| user.login == login).ok_or(Denied::Changed)?;
-        let is_same = match &before.passcode {
-            Some(passcode) => user.hash().await.as_ref() == Some(passcode),
+
+        let login = login.ok_or(Denied::Anonymous)?;
+        let user = authenticator.find_by_login(login.as_bytes()).ok_or(Denied::Changed)?;
+        let has_same_credentials = match &previous.passcode {
+            Some(previous_hash) => user.hash().await.as_ref() == Some(previous_hash),
             None => user.has_certificate(certificate_names),
         };
-        if is_same { Ok(user.admitted(before.passcode.clone())) } else { Err(Denied::Changed) }
+        if !has_same_credentials {
+            return Err(Denied::Changed);
+        }
+
+        Ok(user.admitted(previous.passcode.clone()))
     }
 }
 
 impl LoginRules {
+    fn find_by_login(&self, login: &[u8]) -> Option<&KnownUser> {
+        self.users.iter().find(|user| user.login.as_bytes() == login)
+    }
+
     /// Returns the first user whose certificate is among `names`. If the session sent a login, it must be
     /// that user's.
     fn by_certificate(&self, login: Option<&[u8]>, names: &[String]) -> Option<&KnownUser> {
-        let is_shown = |user: &&KnownUser| {
-            login.is_none_or(|login| login == user.login.as_bytes()) && user.has_certificate(names)
-        };
-        self.users.iter().find(is_shown)
+        self.users.iter().find(|user| {
+            let login_matches = login.is_none_or(|login| login == user.login.as_bytes());
+            login_matches && user.has_certificate(names)
+        })
     }
 
     async fn by_passcode(&self, login: &[u8], passcode: &[u8], network: IpAddr) -> Result<Admission, Denied> {
-        let sources = [
-            LoginSource::of_login(network, self.key.tag(&[b"login", login])),
-            LoginSource::of_network(network),
-        ];
-        let may_guess = self.penalties.suspects(&sources[0]);
-        let known = self.suspect(login, passcode).await;
-        if let Some(PasscodeCandidate { user: Some(user), tag, hash }) = &known
-            && if may_guess { user.remembered.knows_among_guesses(tag) } else { user.remembered.knows(tag) }
-        {
-            return Ok(user.admitted(Some(Arc::clone(hash))));
+        let login_source = LoginSource::of_login(network, self.key.tag(&[b"login", login]));
+        let network_source = LoginSource::of_network(network);
+        let sources = [login_source, network_source];
+
+        // A cached result needs no check, and bypasses the backoff.
+        let may_be_guess = self.penalties.suspects(&login_source);
+        if let Some(candidate) = self.suspect(login, passcode).await {
+            if let Some(user) = candidate.user {
+                let is_cached = if may_be_guess {
+                    user.remembered.knows_among_guesses(&candidate.tag)
+                } else {
+                    user.remembered.knows(&candidate.tag)
+                };
+                if is_cached {
+                    return Ok(user.admitted(Some(candidate.hash)));
+                }
+            }
+
+            if self.wrong.knows(&candidate.tag) {
+                sleep(REFUSED_AFTER).await;
+                return Err(Denied::Wrong);
+            }
         }
-        if known.is_some_and(|known| self.wrong.knows(&known.tag)) {
-            sleep(REFUSED_AFTER).await;
-            return Err(Denied::Wrong);
-        }
+
         self.penalties.wait(&sources).await?;
 
         // The hash may have changed during the wait.
-        let Some(suspect) = self.suspect(login, passcode).await else {
+        let Some(candidate) = self.suspect(login, passcode).await else {
             self.penalties.failed(&sources);
             return Err(Denied::Wrong);
         };
-        let has_failed = self.penalties.suspects(&sources[1]);
-        let fits = self.checker.check(suspect.tag, (network, has_failed), &suspect.hash, passcode).await?;
-        match suspect.user {
-            Some(user) if fits => {
-                user.remembered.note(suspect.tag);
+
+        let has_recent_failures = self.penalties.suspects(&network_source);
+        let is_match = self
+            .checker
+            .check(candidate.tag, network, has_recent_failures, &candidate.hash, passcode)
+            .await?;
+        match candidate.user {
+            Some(user) if is_match => {
+                user.remembered.note(candidate.tag);
                 self.penalties.succeeded(&sources);
-                Ok(user.admitted(Some(suspect.hash)))
+                Ok(user.admitted(Some(candidate.hash)))
             }
             _ => {
-                self.wrong.note(suspect.tag);
+                self.wrong.note(candidate.tag);
                 self.penalties.failed(&sources);
                 Err(Denied::Wrong)
             }
@@ -300,12 +340,13 @@ impl LoginRules {
     /// passcode and costs as much to check as the first usable hash. Returns `None` if no user has a usable hash.
     async fn suspect(&self, login: &[u8], passcode: &[u8]) -> Option<PasscodeCandidate<'_>> {
         let tag = |hash: &StoredHash| self.key.tag(&[b"passcode", login, hash.text().as_bytes(), passcode]);
-        let known = self.users.iter().find(|user| user.login.as_bytes() == login);
-        if let Some(user) = known
+
+        if let Some(user) = self.find_by_login(login)
             && let Some(hash) = user.hash().await
         {
             return Some(PasscodeCandidate { user: Some(user), tag: tag(&hash), hash });
         }
+
         for user in &self.users {
             if let Some(hash) = user.hash().await {
                 let hash = Arc::new(hash.stand_in());
@@ -323,24 +364,24 @@ impl KnownUser {
             None => UserPasscode::None,
             Some(PasscodeHash::Text(text)) => match StoredHash::parse(text) {
                 Ok(hash) => UserPasscode::Fixed(Arc::new(hash)),
-                Err(fault) => return Err(UsersError::Hash { login, fault }),
+                Err(error) => return Err(UsersError::Hash { login, error }),
             },
             Some(PasscodeHash::File(path)) => {
                 UserPasscode::File(Box::new(HashFile::new(login.clone(), path.clone(), clock.clone())))
             }
         };
-        let certificate = user.certificate.clone();
+
         Ok(Self {
             login,
-            certificate,
+            certificate: user.certificate.clone(),
             passcode,
             permissions: Permissions::of(user),
             remembered: Arc::default(),
         })
     }
 
-    fn admitted(&self, passcode: Option<Arc<StoredHash>>) -> Admission {
-        Admission { permissions: self.permissions.clone(), passcode }
+    fn admitted(&self, passcode_hash: Option<Arc<StoredHash>>) -> Admission {
+        Admission { permissions: self.permissions.clone(), passcode: passcode_hash }
     }
 
     fn has_certificate(&self, names: &[String]) -> bool {
@@ -358,16 +399,16 @@ impl KnownUser {
 }
 
 impl Credentials {
-    /// Combines the credentials with the certificate names and the peer address into a claim.
+    /// Combines the credentials with the certificate names and the peer address into a login attempt.
     pub fn claim<'a>(&'a self, certificate_names: &'a [String], peer: IpAddr) -> Claim<'a> {
-        let (login, passcode) = (self.login.as_deref(), self.passcode.as_deref());
-        Claim { login, passcode, certificate_names, peer }
+        Claim { login: self.login.as_deref(), passcode: self.passcode.as_deref(), certificate_names, peer }
     }
 }
 
 impl fmt::Debug for Users {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("Users").field(&self.0.as_ref().map(|rules| &rules.users)).finish()
+        let users = self.0.as_ref().map(|authenticator| &authenticator.users);
+        f.debug_tuple("Users").field(&users).finish()
     }
 }
 

@@ -3,7 +3,6 @@
 //! brute-force attack cannot lock others out.
 
 use std::collections::HashMap;
-use std::collections::hash_map::Entry;
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -49,7 +48,7 @@ struct Check {
 /// The result of a check, or `None` until it is known.
 type Verdict = watch::Receiver<Option<bool>>;
 
-/// Held by the caller that runs a check. If it is dropped without a verdict, a waiting caller takes over.
+/// Held by the caller that runs a check. If it is dropped without an outcome, a waiting caller takes over.
 #[derive(Debug)]
 struct RunGuard {
     tag: Tag,
@@ -57,7 +56,7 @@ struct RunGuard {
     open_checks: OpenChecks,
 }
 
-/// How a caller gets its verdict.
+/// How a caller gets the outcome of its check.
 enum CallerRole {
     /// The caller runs the check.
     Runs(RunGuard),
@@ -66,26 +65,32 @@ enum CallerRole {
 }
 
 impl PasscodeChecker {
-    pub(super) fn new(fits: CheckPasscode) -> Self {
-        Self { fits, permits: Arc::new(Semaphore::new(AT_A_TIME)), open_checks: OpenChecks::default() }
+    pub(super) fn new(verify: CheckPasscode) -> Self {
+        Self {
+            fits: verify,
+            permits: Arc::new(Semaphore::new(AT_A_TIME)),
+            open_checks: OpenChecks::default(),
+        }
     }
 
     /// Returns whether `passcode` matches `hash`. `tag` identifies the combination of login, hash and passcode.
-    /// `has_failed` is whether the client's `network` has recent failed logins. Cancel-safe: a check that has started
-    /// continues for the other callers.
+    /// `has_recent_failures` is whether logins from the client's `network` have failed recently. Cancel-safe: a check
+    /// that has started continues for the other callers.
     pub(super) async fn check(
         &self,
         tag: Tag,
-        (network, has_failed): (IpAddr, bool),
+        network: IpAddr,
+        has_recent_failures: bool,
         hash: &Arc<StoredHash>,
         passcode: &[u8],
     ) -> Result<bool, Denied> {
         loop {
-            match self.open_checks.role(tag, network, has_failed)? {
+            match self.open_checks.role(tag, network, has_recent_failures)? {
                 CallerRole::Runs(guard) => return self.run(guard, Arc::clone(hash), passcode).await,
-                CallerRole::Waits(mut verdict) => {
-                    if let Ok(verdict) = verdict.wait_for(Option::is_some).await {
-                        return verdict.ok_or(Denied::Busy);
+                CallerRole::Waits(mut receiver) => {
+                    // The wait fails if the other caller was cancelled before its check started.
+                    if let Ok(outcome) = receiver.wait_for(Option::is_some).await {
+                        return outcome.ok_or(Denied::Busy);
                     }
                 }
             }
@@ -94,35 +99,45 @@ impl PasscodeChecker {
 
     async fn run(&self, guard: RunGuard, hash: Arc<StoredHash>, passcode: &[u8]) -> Result<bool, Denied> {
         let permit = Arc::clone(&self.permits).acquire_owned().await;
-        let (fits, passcode) = (Arc::clone(&self.fits), passcode.to_vec());
+
+        let verify = Arc::clone(&self.fits);
+        let passcode = passcode.to_vec();
         let check = move || {
-            let _one_of_two = permit;
-            let verdict = fits(&hash, &passcode);
-            guard.verdict.send_replace(Some(verdict));
-            verdict
+            // The check owns the permit, because it outlives a cancelled caller.
+            let _permit = permit;
+            let is_match = verify(&hash, &passcode);
+            guard.verdict.send_replace(Some(is_match));
+            is_match
         };
+
         #[expect(clippy::disallowed_methods, reason = "unrelated to the spool, and at most two run at once")]
-        let checked = tokio::task::spawn_blocking(check);
+        let task = tokio::task::spawn_blocking(check);
         // The task fails only if the runtime is shutting down.
-        checked.await.map_err(|_| Denied::Busy)
+        task.await.map_err(|_| Denied::Busy)
     }
 }
 
 impl OpenChecks {
-    fn role(&self, tag: Tag, network: IpAddr, has_failed: bool) -> Result<CallerRole, Denied> {
+    /// Joins the check for `tag`, or registers a new check if the limits allow it.
+    fn role(&self, tag: Tag, network: IpAddr, has_recent_failures: bool) -> Result<CallerRole, Denied> {
         let mut checks = self.0.lock();
-        let most = if has_failed { OPEN_CHECKS_PER_SUSPECT } else { OPEN_CHECKS_PER_NETWORK };
-        let is_full = checks.len() >= OPEN_CHECKS_MAX
-            || checks.values().filter(|check| check.network == network).count() >= most;
-        match checks.entry(tag) {
-            Entry::Occupied(check) => Ok(CallerRole::Waits(check.get().verdict.clone())),
-            Entry::Vacant(_) if is_full => Err(Denied::Busy),
-            Entry::Vacant(place) => {
-                let (sender, verdict) = watch::channel(None);
-                place.insert(Check { network, verdict });
-                Ok(CallerRole::Runs(RunGuard { tag, verdict: sender, open_checks: self.clone() }))
-            }
+        if let Some(check) = checks.get(&tag) {
+            return Ok(CallerRole::Waits(check.verdict.clone()));
         }
+        if checks.len() >= OPEN_CHECKS_MAX {
+            return Err(Denied::Busy);
+        }
+
+        let network_limit =
+            if has_recent_failures { OPEN_CHECKS_PER_SUSPECT } else { OPEN_CHECKS_PER_NETWORK };
+        let network_checks = checks.values().filter(|check| check.network == network).count();
+        if network_checks >= network_limit {
+            return Err(Denied::Busy);
+        }
+
+        let (sender, receiver) = watch::channel(None);
+        checks.insert(tag, Check { network, verdict: receiver });
+        Ok(CallerRole::Runs(RunGuard { tag, verdict: sender, open_checks: self.clone() }))
     }
 }
 
@@ -145,7 +160,7 @@ pub(super) mod tests {
 
     use super::*;
     use crate::users::keyed::Key;
-    use crate::users::stored_hash::tests::quick;
+    use crate::users::stored_hash::tests::quick_hash;
 
     /// Counts the checks of a test.
     #[derive(Debug, Default)]
@@ -160,19 +175,21 @@ pub(super) mod tests {
     impl Runs {
         /// A check that takes `pause` longer than the real one, and is counted.
         pub(in crate::users) fn counted(self: &Arc<Self>, pause: Duration) -> CheckPasscode {
-            let runs = Arc::clone(self);
+            let counter = Arc::clone(self);
             Arc::new(move |hash, passcode| {
-                let now = runs.now.fetch_add(1, Ordering::SeqCst) + 1;
-                runs.most.fetch_max(now, Ordering::SeqCst);
-                runs.total.fetch_add(1, Ordering::SeqCst);
+                let running = counter.now.fetch_add(1, Ordering::SeqCst) + 1;
+                counter.most.fetch_max(running, Ordering::SeqCst);
+                counter.total.fetch_add(1, Ordering::SeqCst);
+
                 #[expect(clippy::disallowed_methods, reason = "argon2 blocks its thread, too")]
                 std::thread::sleep(pause);
-                while runs.is_blocked.load(Ordering::SeqCst) {
+                while counter.is_blocked.load(Ordering::SeqCst) {
                     std::thread::yield_now();
                 }
-                let fits = hash.fits(passcode);
-                runs.now.fetch_sub(1, Ordering::SeqCst);
-                fits
+
+                let is_match = hash.fits(passcode);
+                counter.now.fetch_sub(1, Ordering::SeqCst);
+                is_match
             })
         }
 
@@ -190,10 +207,11 @@ pub(super) mod tests {
         checker: &PasscodeChecker,
         attempts: impl Iterator<Item = F>,
     ) -> Vec<F::Output> {
-        let both = checker.permits.acquire_many(2).await.unwrap();
+        let all_permits = checker.permits.acquire_many(2).await.unwrap();
         let mut attempts = pin!(unconstrained(join_all(attempts)));
         assert!(attempts.as_mut().now_or_never().is_none());
-        drop(both);
+
+        drop(all_permits);
         attempts.await
     }
 
@@ -210,16 +228,17 @@ pub(super) mod tests {
 
     impl Rig {
         fn new() -> Self {
-            let runs = Arc::new(Runs::default());
-            let checker = PasscodeChecker::new(runs.counted(PAUSE));
-            let hash = Arc::new(StoredHash::parse(&quick("right")).unwrap());
-            Self { runs, checker, key: Key::draw().unwrap(), hash }
+            let counter = Arc::new(Runs::default());
+            let checker = PasscodeChecker::new(counter.counted(PAUSE));
+            let hash = Arc::new(StoredHash::parse(&quick_hash("right")).unwrap());
+            Self { runs: counter, checker, key: Key::draw().unwrap(), hash }
         }
 
         async fn check(&self, network: u32, passcode: &str) -> Result<bool, Denied> {
             let tag = self.key.tag(&[passcode.as_bytes()]);
-            let from = (IpAddr::V4(network.into()), network == SUSPECT);
-            self.checker.check(tag, from, &self.hash, passcode.as_bytes()).await
+            let address = IpAddr::V4(network.into());
+            let has_recent_failures = network == SUSPECT;
+            self.checker.check(tag, address, has_recent_failures, &self.hash, passcode.as_bytes()).await
         }
 
         fn is_idle(&self) -> bool {
@@ -230,66 +249,75 @@ pub(super) mod tests {
 
     #[tokio::test]
     async fn two_checks_run_at_a_time_and_the_others_wait() {
-        let rig = Rig::new();
+        let fixture = Rig::new();
         let guesses: Vec<String> = (0..50).map(|number| format!("guess {number}")).collect();
-        let checks = guesses.iter().zip(0..).map(|(guess, network)| rig.check(network, guess));
-        assert!(join_all(checks).await.iter().all(|verdict| *verdict == Ok(false)));
-        assert_eq!((rig.runs.most(), rig.runs.total()), (2, 50));
-        assert!(rig.is_idle());
+
+        let checks = guesses.iter().zip(0..).map(|(guess, network)| fixture.check(network, guess));
+        assert!(join_all(checks).await.iter().all(|outcome| *outcome == Ok(false)));
+        assert_eq!((fixture.runs.most(), fixture.runs.total()), (2, 50));
+        assert!(fixture.is_idle());
     }
 
     #[tokio::test]
     async fn one_check_serves_all_identical_attempts() {
-        let rig = Rig::new();
-        let right = all_at_once(&rig.checker, (0..50).map(|_| rig.check(1, "right"))).await;
-        assert!(right.iter().all(|verdict| *verdict == Ok(true)));
-        assert_eq!(rig.runs.total(), 1);
-        let wrong = all_at_once(&rig.checker, (0..50).map(|_| rig.check(1, "wrong"))).await;
-        assert!(wrong.iter().all(|verdict| *verdict == Ok(false)));
-        assert_eq!(rig.runs.total(), 2);
+        let fixture = Rig::new();
+
+        let right = all_at_once(&fixture.checker, (0..50).map(|_| fixture.check(1, "right"))).await;
+        assert!(right.iter().all(|outcome| *outcome == Ok(true)));
+        assert_eq!(fixture.runs.total(), 1);
+
+        let wrong = all_at_once(&fixture.checker, (0..50).map(|_| fixture.check(1, "wrong"))).await;
+        assert!(wrong.iter().all(|outcome| *outcome == Ok(false)));
+        assert_eq!(fixture.runs.total(), 2);
     }
 
     #[tokio::test]
     async fn open_checks_are_limited_per_network_and_in_total() {
-        let rig = Rig::new();
+        let fixture = Rig::new();
         let guess = |number: u32| format!("guess {number}");
         let guesses: Vec<String> = (0..600).map(guess).collect();
-        let busy = async |count: usize, network: fn(u32) -> u32| {
+        let count_busy = async |count: usize, network: fn(u32) -> u32| {
             let attempts =
-                (0..).zip(&guesses[..count]).map(|(number, guess)| rig.check(network(number), guess));
-            let verdicts = all_at_once(&rig.checker, attempts).await;
-            verdicts.iter().filter(|verdict| **verdict == Err(Denied::Busy)).count()
+                (0..).zip(&guesses[..count]).map(|(number, guess)| fixture.check(network(number), guess));
+            let outcomes = all_at_once(&fixture.checker, attempts).await;
+            outcomes.iter().filter(|outcome| **outcome == Err(Denied::Busy)).count()
         };
-        assert_eq!(busy(40, |_| SUSPECT).await, 40 - OPEN_CHECKS_PER_SUSPECT);
-        assert_eq!(busy(300, |_| 1).await, 300 - OPEN_CHECKS_PER_NETWORK);
-        assert_eq!(busy(600, |number| number + 1).await, 600 - OPEN_CHECKS_MAX);
-        assert!(rig.is_idle());
+
+        assert_eq!(count_busy(40, |_| SUSPECT).await, 40 - OPEN_CHECKS_PER_SUSPECT);
+        assert_eq!(count_busy(300, |_| 1).await, 300 - OPEN_CHECKS_PER_NETWORK);
+        assert_eq!(count_busy(600, |number| number + 1).await, 600 - OPEN_CHECKS_MAX);
+        assert!(fixture.is_idle());
     }
 
     #[tokio::test]
     async fn a_cancelled_attempt_does_not_cancel_the_check_for_others() {
-        let rig = Rig::new();
+        let fixture = Rig::new();
+
         // Both permits are in use, so the first of the two identical checks is queued, and its caller is cancelled.
-        let (a, b) = (rig.check(1, "a"), rig.check(1, "b"));
-        let leaves = timeout(Duration::ZERO, rig.check(1, "right"));
-        let stays = rig.check(1, "right");
-        let (a, b, left, stayed) = tokio::join!(a, b, leaves, stays);
-        assert_eq!((a, b, stayed), (Ok(false), Ok(false), Ok(true)));
-        assert!(left.is_err(), "it did not wait");
-        assert_eq!(rig.runs.most(), 2);
+        let a = fixture.check(1, "a");
+        let b = fixture.check(1, "b");
+        let cancelled_check = timeout(Duration::ZERO, fixture.check(1, "right"));
+        let remaining_check = fixture.check(1, "right");
+        let (a, b, cancelled_outcome, remaining_outcome) =
+            tokio::join!(a, b, cancelled_check, remaining_check);
+        assert_eq!((a, b, remaining_outcome), (Ok(false), Ok(false), Ok(true)));
+        assert!(cancelled_outcome.is_err(), "it did not wait");
+        assert_eq!(fixture.runs.most(), 2);
+
         // If a caller is cancelled while its check is running, the check continues for the others.
-        let before = rig.runs.total();
-        rig.runs.is_blocked.store(true, Ordering::SeqCst);
-        let mut leaves = Box::pin(rig.check(1, "c"));
-        while rig.runs.total() == before {
-            assert!(leaves.as_mut().now_or_never().is_none());
+        let checks_before = fixture.runs.total();
+        fixture.runs.is_blocked.store(true, Ordering::SeqCst);
+        let mut cancelled_check = Box::pin(fixture.check(1, "c"));
+        while fixture.runs.total() == checks_before {
+            assert!(cancelled_check.as_mut().now_or_never().is_none());
             yield_now().await;
         }
-        drop(leaves);
-        let mut stays = Box::pin(rig.check(1, "c"));
-        assert!(stays.as_mut().now_or_never().is_none());
-        rig.runs.is_blocked.store(false, Ordering::SeqCst);
-        assert_eq!(stays.await, Ok(false));
-        assert_eq!(rig.runs.total(), before + 1);
+        drop(cancelled_check);
+
+        let mut remaining_check = Box::pin(fixture.check(1, "c"));
+        assert!(remaining_check.as_mut().now_or_never().is_none());
+        fixture.runs.is_blocked.store(false, Ordering::SeqCst);
+        assert_eq!(remaining_check.await, Ok(false));
+        assert_eq!(fixture.runs.total(), checks_before + 1);
     }
 }

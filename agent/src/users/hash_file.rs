@@ -66,7 +66,8 @@ enum FileFault {
 
 /// Checks that the file at `path` contains a valid passcode hash.
 pub(crate) async fn check_hash_file(path: &Path) -> Result<(), impl std::error::Error + Send + Sync + use<>> {
-    HashFile::new(String::new(), path.to_owned(), Clock::system()).load().await.map(drop)
+    let file = HashFile::new(String::new(), path.to_owned(), Clock::system());
+    file.load().await.map(drop)
 }
 
 impl HashFile {
@@ -76,27 +77,36 @@ impl HashFile {
 
     /// Returns the current hash. If the file is unusable, logs the reason and returns `None`.
     pub(super) async fn hash(&self) -> Option<Arc<StoredHash>> {
-        let loaded = self.load().await;
-        let mut last = self.last_read.lock();
-        last.fault = loaded.as_ref().err().map(ToString::to_string);
+        let result = self.load().await;
+
+        let mut last_read = self.last_read.lock();
         let file = self.path.display();
-        if let Err(fault) = &loaded {
-            if let Some(Summary { attempts, .. }) = last.faults.failed(Instant::now(), &fault.to_string()) {
-                tracing::warn!(
-                    user = self.login, %file, %fault, attempts,
-                    "the user cannot log in: the passcode hash file is not valid"
-                );
+        match result {
+            Ok(hash) => {
+                last_read.fault = None;
+                if last_read.faults.recovered(Instant::now()).is_some() {
+                    tracing::info!(user = self.login, %file, "the passcode hash file is valid again");
+                }
+                Some(hash)
             }
-        } else if last.faults.recovered(Instant::now()).is_some() {
-            tracing::info!(user = self.login, %file, "the passcode hash file is valid again");
+            Err(error) => {
+                let message = error.to_string();
+                if let Some(Summary { attempts, .. }) = last_read.faults.failed(Instant::now(), &message) {
+                    tracing::warn!(
+                        user = self.login, %file, fault = %error, attempts,
+                        "the user cannot log in: the passcode hash file is not valid"
+                    );
+                }
+                last_read.fault = Some(message);
+                None
+            }
         }
-        loaded.ok()
     }
 
     /// Returns the user if the file was unusable when last read.
     pub(super) fn locked_out(&self) -> Option<LockedOutUser> {
-        let fault = self.last_read.lock().fault.clone()?;
-        Some(LockedOutUser { login: self.login.clone(), file: self.path.display().to_string(), fault })
+        let error = self.last_read.lock().fault.clone()?;
+        Some(LockedOutUser { login: self.login.clone(), file: self.path.display().to_string(), fault: error })
     }
 
     /// Returns the hash, reading the file only if it has changed.
@@ -106,21 +116,26 @@ impl HashFile {
             // Opening a named pipe might block forever.
             return Err(FileFault::NoFile);
         }
+
         if let Some((fingerprint, hash)) = &self.last_read.lock().hash
             && *fingerprint == FileFingerprint::of(&metadata)
         {
             return Ok(Arc::clone(hash));
         }
+
         let (fingerprint, hash) = self.read().await?;
         let hash = Arc::new(hash);
-        let is_settled = fingerprint.changed_seconds() * 1000 + SETTLED_AFTER_MS < self.clock.now_ms();
-        self.last_read.lock().hash = is_settled.then(|| (fingerprint, Arc::clone(&hash)));
+
+        let changed_at_ms = fingerprint.changed_seconds() * 1000;
+        let is_cacheable = changed_at_ms + SETTLED_AFTER_MS < self.clock.now_ms();
+        self.last_read.lock().hash = if is_cacheable { Some((fingerprint, Arc::clone(&hash))) } else { None };
         Ok(hash)
     }
 
     async fn read(&self) -> Result<(FileFingerprint, StoredHash), FileFault> {
         let file = File::open(&self.path).await?;
         let fingerprint = FileFingerprint::of(&file.metadata().await?);
+
         let mut content = Vec::new();
         file.take(FILE_BYTES_MAX + 1).read_to_end(&mut content).await?;
         if content.len() as u64 > FILE_BYTES_MAX {
@@ -129,8 +144,10 @@ impl HashFile {
         if is_utf16(&content) {
             return Err(FileFault::Utf16);
         }
+
         let text = String::from_utf8(content).map_err(|_| HashFault::Form)?;
-        let hash = StoredHash::parse(trim(text.lines().next().unwrap_or_default()))?;
+        let first_line = text.lines().next().unwrap_or_default();
+        let hash = StoredHash::parse(trim(first_line))?;
         Ok((fingerprint, hash))
     }
 }
@@ -140,7 +157,7 @@ mod tests {
     use std::path::Path;
 
     use super::*;
-    use crate::users::stored_hash::tests::quick;
+    use crate::users::stored_hash::tests::quick_hash;
 
     fn file(path: &Path) -> HashFile {
         HashFile::new("web".into(), path.into(), Clock::system())
@@ -157,13 +174,15 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("web.hash");
         let file = file(&path);
+
         // These writes keep the inode and the size, and happen within the file system's timestamp resolution.
         for passcode in ["first", "other", "third"] {
-            std::fs::write(&path, format!("\u{feff}{} \r\n# a note\n", quick(passcode))).unwrap();
+            std::fs::write(&path, format!("\u{feff}{} \r\n# a note\n", quick_hash(passcode))).unwrap();
             assert!(file.hash().await.unwrap().fits(passcode.as_bytes()), "{passcode}");
         }
+
         let replacement = dir.path().join("new");
-        std::fs::write(&replacement, quick("fresh")).unwrap();
+        std::fs::write(&replacement, quick_hash("fresh")).unwrap();
         std::fs::rename(&replacement, &path).unwrap();
         assert!(file.hash().await.unwrap().fits(b"fresh"));
     }
@@ -172,12 +191,14 @@ mod tests {
     async fn an_unchanged_file_is_not_read_again() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("web.hash");
-        std::fs::write(&path, quick("first")).unwrap();
-        let later = Clock::manual(Arc::new(i64::MAX.into()));
-        let file = HashFile::new("web".into(), path.clone(), later);
+        std::fs::write(&path, quick_hash("first")).unwrap();
+        let future_clock = Clock::manual(Arc::new(i64::MAX.into()));
+        let file = HashFile::new("web".into(), path.clone(), future_clock);
+
         let first = file.hash().await.unwrap();
         assert!(Arc::ptr_eq(&first, &file.hash().await.unwrap()));
-        std::fs::write(dir.path().join("new"), quick("other")).unwrap();
+
+        std::fs::write(dir.path().join("new"), quick_hash("other")).unwrap();
         std::fs::rename(dir.path().join("new"), &path).unwrap();
         assert!(file.hash().await.unwrap().fits(b"other"));
     }
@@ -186,20 +207,24 @@ mod tests {
     async fn an_unusable_hash_file_is_reported_and_read_again_once_repaired() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("web.hash");
-        let missing = fault_of(&path).await;
-        assert!(missing.starts_with("cannot be read (No such file"), "{missing}");
+
+        let error = fault_of(&path).await;
+        assert!(error.starts_with("cannot be read (No such file"), "{error}");
         assert_eq!(fault_of(dir.path()).await, FileFault::NoFile.to_string());
         assert_eq!(fault_of(Path::new("/dev/zero")).await, FileFault::NoFile.to_string());
-        let whole = quick("right");
-        for content in [&b""[..], b"\n", b"right", b"\xff", &whole.as_bytes()[..whole.len() - 30]] {
+
+        let valid_hash = quick_hash("right");
+        for content in [&b""[..], b"\n", b"right", b"\xff", &valid_hash.as_bytes()[..valid_hash.len() - 30]] {
             std::fs::write(&path, content).unwrap();
             assert_eq!(fault_of(&path).await, FileFault::Hash(HashFault::Form).to_string());
         }
+
         std::fs::write(&path, [b'a'; 5000]).unwrap();
         assert_eq!(fault_of(&path).await, FileFault::Large.to_string());
+
         let file = file(&path);
         assert!(file.hash().await.is_none());
-        std::fs::write(&path, whole).unwrap();
+        std::fs::write(&path, valid_hash).unwrap();
         assert!(file.hash().await.is_some());
     }
 }

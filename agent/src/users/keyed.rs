@@ -43,7 +43,7 @@ impl Tag {
 
 impl fmt::Debug for Tag {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Tag(..)")
+        f.write_str("HmacTag(..)")
     }
 }
 
@@ -55,6 +55,7 @@ mod tests {
     fn a_tag_depends_on_the_key_and_on_each_part() {
         let key = Key::draw().unwrap();
         let tag = key.tag(&[b"web", b"secret"]);
+
         assert!(tag.is(&key.tag(&[b"web", b"secret"])));
         for other in [&[&b"webs"[..], b"ecret"][..], &[b"websecret"], &[b"web", b"secret", b""], &[]] {
             assert!(!tag.is(&key.tag(other)), "{other:?}");

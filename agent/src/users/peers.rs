@@ -44,39 +44,50 @@ impl Peers {
         Self(peers.iter().map(Declared::new).collect())
     }
 
-    /// Returns the session's node if its headers are trusted. `claimed` is the `packetboat-node` header from CONNECT.
+    /// Returns the session's node if its headers are trusted. `claimed_node` is CONNECT's `packetboat-node` header.
     ///
     /// If the agent has users, the authenticated user determines the node, and any claim must match it. Without users,
     /// identities cannot be verified, so the claim is trusted if the topology declares a link from that node.
     pub fn trusted(
         &self,
         permissions: &Permissions,
-        claimed: Option<&[u8]>,
+        claimed_node: Option<&[u8]>,
     ) -> Result<Option<TrustedPeer>, OtherNode> {
         let Some(login) = permissions.login() else {
-            return Ok(claimed.and_then(|claimed| self.find(claimed, permissions)));
+            return Ok(claimed_node.and_then(|name| self.find(name, permissions)));
         };
         let Some(node) = permissions.node() else { return Ok(None) };
-        match claimed {
-            Some(claimed) if claimed != node.as_bytes() => {
-                Err(OtherNode { login: login.to_owned(), node: node.to_owned(), claimed: beginning(claimed) })
-            }
-            _ => Ok(self.find(node.as_bytes(), permissions)),
+
+        if let Some(claimed_node) = claimed_node
+            && claimed_node != node.as_bytes()
+        {
+            return Err(OtherNode {
+                login: login.to_owned(),
+                node: node.to_owned(),
+                claimed: beginning(claimed_node),
+            });
         }
+
+        Ok(self.find(node.as_bytes(), permissions))
     }
 
     /// Whether a subscriber is a node. A node receives batches in their stored form, and can permanently reject
     /// individual batches. Its link need not be declared, because the two nodes may run different versions of the
     /// topology. A node also needs a batch's sequence number to detect routing loops.
-    pub fn is_node(permissions: &Permissions, claimed: Option<&[u8]>) -> bool {
-        if permissions.login().is_none() { claimed.is_some() } else { permissions.node().is_some() }
+    pub fn is_node(permissions: &Permissions, claimed_node: Option<&[u8]>) -> bool {
+        match permissions.login() {
+            Some(_) => permissions.node().is_some(),
+            None => claimed_node.is_some(),
+        }
     }
 
     fn find(&self, name: &[u8], permissions: &Permissions) -> Option<TrustedPeer> {
-        let declared = self.0.iter().find(|declared| declared.name.as_bytes() == name)?;
-        let permissions =
-            permissions.with_own_metrics(declared.origins.iter().map(|origin| own_metrics(origin)));
-        Some(TrustedPeer { declared: Arc::clone(declared), permissions })
+        let peer = self.0.iter().find(|peer| peer.name.as_bytes() == name)?;
+        let self_metric_prefixes = peer.origins.iter().map(|origin| own_metrics(origin));
+        Some(TrustedPeer {
+            declared: Arc::clone(peer),
+            permissions: permissions.with_own_metrics(self_metric_prefixes),
+        })
     }
 }
 
@@ -118,8 +129,10 @@ impl TrustedPeer {
 
 /// Truncates and escapes a header value for an error message.
 fn beginning(bytes: &[u8]) -> String {
-    const SHOWN_BYTES_MAX: usize = 60;
-    String::from_utf8_lossy(&bytes[..bytes.len().min(SHOWN_BYTES_MAX)]).escape_debug().to_string()
+    const MAX_EXCERPT_BYTES: usize = 60;
+
+    let excerpt = &bytes[..bytes.len().min(MAX_EXCERPT_BYTES)];
+    String::from_utf8_lossy(excerpt).escape_debug().to_string()
 }
 
 #[cfg(test)]
@@ -140,9 +153,9 @@ mod tests {
         Permissions::of(&User { node: Some(node.into()), ..user("link") })
     }
 
-    fn check(permissions: &Permissions, claimed: Option<&str>, expected: Option<&str>) {
-        let peer = peers().trusted(permissions, claimed.map(str::as_bytes)).unwrap();
-        assert_eq!(peer.as_ref().map(|peer| &**peer.name()), expected, "{claimed:?}");
+    fn check(permissions: &Permissions, claimed_node: Option<&str>, expected: Option<&str>) {
+        let peer = peers().trusted(permissions, claimed_node.map(str::as_bytes)).unwrap();
+        assert_eq!(peer.as_ref().map(|peer| &**peer.name()), expected, "{claimed_node:?}");
     }
 
     #[test]
@@ -150,8 +163,8 @@ mod tests {
         let everybody = Permissions::of_everybody();
         check(&everybody, Some("eu-edge"), Some("eu-edge"));
         check(&everybody, Some("us-east"), Some("us-east"));
-        for claimed in [None, Some(""), Some("eu"), Some("eu-edge "), Some("EU-EDGE"), Some("dmz-web")] {
-            check(&everybody, claimed, None);
+        for claimed_node in [None, Some(""), Some("eu"), Some("eu-edge "), Some("EU-EDGE"), Some("dmz-web")] {
+            check(&everybody, claimed_node, None);
         }
     }
 
@@ -160,6 +173,7 @@ mod tests {
         check(&node_user("eu-edge"), Some("eu-edge"), Some("eu-edge"));
         check(&node_user("eu-edge"), None, Some("eu-edge"));
         check(&node_user("unlinked"), Some("unlinked"), None);
+
         let producer = Permissions::of(&user("web"));
         check(&producer, Some("eu-edge"), None);
         check(&producer, None, None);
@@ -167,8 +181,8 @@ mod tests {
 
     #[test]
     fn a_user_that_is_one_node_cannot_claim_to_be_another() {
-        for claimed in [&b"us-east"[..], b"", b"eu-edge\n", &[b'x'; 5000]] {
-            let error = peers().trusted(&node_user("eu-edge"), Some(claimed)).unwrap_err();
+        for claimed_node in [&b"us-east"[..], b"", b"eu-edge\n", &[b'x'; 5000]] {
+            let error = peers().trusted(&node_user("eu-edge"), Some(claimed_node)).unwrap_err();
             let text = error.to_string();
             assert!(text.starts_with("the login \"link\" belongs to node \"eu-edge\""), "{text}");
             assert!(text.len() < 300 && !text.contains('\n'), "{text}");
@@ -178,14 +192,18 @@ mod tests {
     #[test]
     fn a_subscriber_is_a_node_by_its_claim_or_by_its_user() {
         let producer = Permissions::of(&user("web"));
-        for (permissions, claimed, expected) in [
+        for (permissions, claimed_node, expected) in [
             (&Permissions::of_everybody(), Some("unlinked"), true),
             (&Permissions::of_everybody(), None, false),
             (&node_user("unlinked"), None, true),
             (&producer, Some("eu-edge"), false),
             (&producer, None, false),
         ] {
-            assert_eq!(Peers::is_node(permissions, claimed.map(str::as_bytes)), expected, "{claimed:?}");
+            assert_eq!(
+                Peers::is_node(permissions, claimed_node.map(str::as_bytes)),
+                expected,
+                "{claimed_node:?}"
+            );
         }
     }
 
@@ -197,6 +215,7 @@ mod tests {
             let peer = peers().trusted(&Permissions::of(&user), None).unwrap().unwrap();
             peer.permissions().allows_name(format!("carbon.packetboat.{node}.backlog").as_bytes())
         };
+
         assert!(allows(&["dmz."], "eu-edge") && allows(&["dmz."], "dmz-web"));
         assert!(!allows(&["dmz."], "us-east") && !allows(&["dmz."], "eu-edge2"));
         assert!(allows(&[], "us-east"), "without prefixes any name is allowed");

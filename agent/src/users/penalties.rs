@@ -6,7 +6,7 @@
 //! incorrect passcode barely delays others on the same host.
 //!
 //! An attempt that would have to wait too long is rejected after a short delay. This slows down a client that fails in
-//! a loop, and leaves other clients at its address their share of the rate-limited cache lookups (`remembered`).
+//! a loop, and leaves other clients at its address their share of the rate-limited cache lookups (`passcode_cache`).
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -24,6 +24,8 @@ const DELAY_MIN: Duration = Duration::from_millis(100);
 const LOGIN_DELAY_MAX: Duration = Duration::from_secs(5);
 /// Maximum delay between attempts per network, across all logins.
 const NETWORK_DELAY_MAX: Duration = Duration::from_millis(500);
+/// Enough to reach either maximum delay, without overflowing the factor.
+const MAX_DOUBLINGS: u32 = 16;
 /// An attempt that would have to wait longer than this is rejected.
 const WAIT_MAX: Duration = Duration::from_secs(5);
 /// Delay before responding to an attempt that is rejected without a check.
@@ -63,9 +65,9 @@ impl LoginSource {
     }
 
     fn delay(&self, failures: u32) -> Duration {
-        let max = if self.login.is_some() { LOGIN_DELAY_MAX } else { NETWORK_DELAY_MAX };
-        let doublings = failures.saturating_sub(1).min(16);
-        (DELAY_MIN * (1 << doublings)).min(max)
+        let max_delay = if self.login.is_some() { LOGIN_DELAY_MAX } else { NETWORK_DELAY_MAX };
+        let doublings = failures.saturating_sub(1).min(MAX_DOUBLINGS);
+        (DELAY_MIN * (1 << doublings)).min(max_delay)
     }
 }
 
@@ -73,13 +75,17 @@ impl Penalties {
     /// Waits until all `sources` may make their next attempt. The call reserves that attempt, so concurrent attempts
     /// queue behind each other.
     pub(super) async fn wait(&self, sources: &[LoginSource]) -> Result<(), Denied> {
-        let next = self.next_attempt(sources);
-        match next {
-            Ok(None) => {}
-            Ok(Some(due)) => sleep_until(due).await,
-            Err(_) => sleep(REFUSED_AFTER).await,
+        match self.next_attempt(sources) {
+            Ok(None) => Ok(()),
+            Ok(Some(attempt_at)) => {
+                sleep_until(attempt_at).await;
+                Ok(())
+            }
+            Err(error) => {
+                sleep(REFUSED_AFTER).await;
+                Err(error)
+            }
         }
-        next.map(drop)
     }
 
     /// Whether `source` has recent failed logins.
@@ -91,12 +97,14 @@ impl Penalties {
     /// Records a failed attempt for `sources`.
     pub(super) fn failed(&self, sources: &[LoginSource]) {
         let now = Instant::now();
-        let mut known = self.0.lock();
+        let mut penalties = self.0.lock();
+
         for &source in sources {
-            if known.len() >= KNOWN_MAX && !known.contains_key(&source) {
-                make_room(&mut known, now);
+            if penalties.len() >= KNOWN_MAX && !penalties.contains_key(&source) {
+                make_room(&mut penalties, now);
             }
-            let penalty = known.entry(source).or_insert(Penalty { failures: 0, free_at: now });
+
+            let penalty = penalties.entry(source).or_insert(Penalty { failures: 0, free_at: now });
             if penalty.is_forgotten(now) {
                 penalty.failures = 0;
             }
@@ -107,43 +115,53 @@ impl Penalties {
 
     /// Records a successful attempt, which resets the backoff for `sources`.
     pub(super) fn succeeded(&self, sources: &[LoginSource]) {
-        let mut known = self.0.lock();
+        let mut penalties = self.0.lock();
         for source in sources {
-            known.remove(source);
+            penalties.remove(source);
         }
     }
 
     /// Reserves the next attempt and returns its time, or `None` if it may be made at once.
     fn next_attempt(&self, sources: &[LoginSource]) -> Result<Option<Instant>, Denied> {
         let now = Instant::now();
-        let mut known = self.0.lock();
-        let penalty = |source| known.get(source).filter(|penalty| !penalty.is_forgotten(now));
-        let Some(free_at) = sources.iter().filter_map(penalty).map(|penalty| penalty.free_at).max() else {
+        let mut penalties = self.0.lock();
+
+        let latest_deadline = sources
+            .iter()
+            .filter_map(|source| penalties.get(source))
+            .filter(|penalty| !penalty.is_forgotten(now))
+            .map(|penalty| penalty.free_at)
+            .max();
+        let Some(latest_deadline) = latest_deadline else {
             return Ok(None);
         };
-        let due = free_at.max(now);
-        let wait = due - now;
+
+        let attempt_at = latest_deadline.max(now);
+        let wait = attempt_at - now;
         if wait > WAIT_MAX {
             return Err(Denied::TooOften { seconds: wait.as_secs() + 1 });
         }
+
         for source in sources {
-            if let Some(penalty) = known.get_mut(source) {
+            if let Some(penalty) = penalties.get_mut(source) {
                 // Each source advances from its own deadline, so a long delay for one login does not delay the whole
                 // network.
                 penalty.free_at = penalty.free_at.max(now) + source.delay(penalty.failures);
             }
         }
-        Ok(Some(due))
+        Ok(Some(attempt_at))
     }
 }
 
 /// Frees a slot by removing expired penalties and, if necessary, the penalty that ends soonest.
-fn make_room(known: &mut HashMap<LoginSource, Penalty>, now: Instant) {
-    known.retain(|_, penalty| !penalty.is_forgotten(now));
-    if known.len() >= KNOWN_MAX
-        && let Some((&first_free, _)) = known.iter().min_by_key(|(_, penalty)| penalty.free_at)
-    {
-        known.remove(&first_free);
+fn make_room(penalties: &mut HashMap<LoginSource, Penalty>, now: Instant) {
+    penalties.retain(|_, penalty| !penalty.is_forgotten(now));
+    if penalties.len() < KNOWN_MAX {
+        return;
+    }
+
+    if let Some((&source, _)) = penalties.iter().min_by_key(|(_, penalty)| penalty.free_at) {
+        penalties.remove(&source);
     }
 }
 
@@ -169,25 +187,28 @@ mod tests {
 
     /// How long the next attempt waits.
     async fn waited(penalties: &Penalties, sources: &[LoginSource]) -> Result<Duration, Denied> {
-        let before = Instant::now();
+        let start = Instant::now();
         penalties.wait(sources).await?;
-        Ok(before.elapsed())
+        Ok(start.elapsed())
     }
 
     #[tokio::test(start_paused = true)]
     async fn the_delay_doubles_up_to_its_limit_and_a_success_resets_it() {
         let penalties = Penalties::default();
-        let who = login(1);
-        assert_eq!(waited(&penalties, &[who]).await, Ok(Duration::ZERO));
+        let source = login(1);
+        assert_eq!(waited(&penalties, &[source]).await, Ok(Duration::ZERO));
+
         for expected_ms in [100, 200, 400, 800, 1600, 3200, 5000, 5000, 5000] {
-            penalties.failed(&[who]);
-            assert_eq!(waited(&penalties, &[who]).await, Ok(Duration::from_millis(expected_ms)));
+            penalties.failed(&[source]);
+            assert_eq!(waited(&penalties, &[source]).await, Ok(Duration::from_millis(expected_ms)));
         }
-        penalties.succeeded(&[who]);
-        assert_eq!(waited(&penalties, &[who]).await, Ok(Duration::ZERO));
-        penalties.failed(&[who]);
+
+        penalties.succeeded(&[source]);
+        assert_eq!(waited(&penalties, &[source]).await, Ok(Duration::ZERO));
+
+        penalties.failed(&[source]);
         assert_eq!(
-            waited(&penalties, &[who]).await,
+            waited(&penalties, &[source]).await,
             Ok(DELAY_MIN),
             "the delay starts from its minimum again"
         );
@@ -196,37 +217,44 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn the_delay_of_a_whole_network_is_shorter_than_that_of_a_login() {
         let penalties = Penalties::default();
-        let whole = LoginSource::of_network(address("192.0.2.1"));
+        let network = LoginSource::of_network(address("192.0.2.1"));
         for number in 0..100 {
-            penalties.failed(&[login(number), whole]);
+            penalties.failed(&[login(number), network]);
         }
-        assert_eq!(waited(&penalties, &[login(1000), whole]).await, Ok(NETWORK_DELAY_MAX));
+
+        assert_eq!(waited(&penalties, &[login(1000), network]).await, Ok(NETWORK_DELAY_MAX));
         assert_eq!(waited(&penalties, &[login(1001)]).await, Ok(Duration::ZERO));
-        let other = LoginSource::of_network(address("192.0.2.2"));
-        assert_eq!(waited(&penalties, &[other]).await, Ok(Duration::ZERO));
+        let other_network = LoginSource::of_network(address("192.0.2.2"));
+        assert_eq!(waited(&penalties, &[other_network]).await, Ok(Duration::ZERO));
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_long_delay_of_one_login_hardly_delays_others_of_its_network() {
         let penalties = Penalties::default();
-        let whole = LoginSource::of_network(address("192.0.2.1"));
-        let guessed = login(1);
-        (0..10).for_each(|_| penalties.failed(&[guessed, whole]));
-        let (long, other) = ([guessed, whole], [login(2), whole]);
-        let (long, other) = tokio::join!(waited(&penalties, &long), waited(&penalties, &other));
-        assert_eq!(long, Ok(LOGIN_DELAY_MAX));
-        assert_eq!(other, Ok(2 * NETWORK_DELAY_MAX), "this is the second attempt of its network");
+        let network = LoginSource::of_network(address("192.0.2.1"));
+        let failing_sources = [login(1), network];
+        let other_sources = [login(2), network];
+        for _ in 0..10 {
+            penalties.failed(&failing_sources);
+        }
+
+        let (failing_wait, other_wait) =
+            tokio::join!(waited(&penalties, &failing_sources), waited(&penalties, &other_sources));
+
+        assert_eq!(failing_wait, Ok(LOGIN_DELAY_MAX));
+        assert_eq!(other_wait, Ok(2 * NETWORK_DELAY_MAX), "this is the second attempt of its network");
     }
 
     #[tokio::test(start_paused = true)]
     async fn attempts_at_the_same_time_wait_for_each_other_and_too_many_are_rejected() {
         let penalties = Penalties::default();
-        let who = [login(1)];
+        let sources = [login(1)];
         for _ in 0..4 {
-            penalties.failed(&who);
+            penalties.failed(&sources);
         }
+
         // The attempts are 0.8 s apart, and the first one also waits for 0.8 s.
-        let waits = futures_util::future::join_all((0..100).map(|_| waited(&penalties, &who))).await;
+        let waits = futures_util::future::join_all((0..100).map(|_| waited(&penalties, &sources))).await;
         let expected = (1..=6).map(|number| Ok(Duration::from_millis(800 * number)));
         assert_eq!(waits[..6], expected.collect::<Vec<_>>());
         assert!(
@@ -239,20 +267,23 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_penalty_is_forgotten_after_ten_minutes() {
         let penalties = Penalties::default();
-        let who = login(1);
+        let source = login(1);
         for _ in 0..10 {
-            penalties.failed(&[who]);
+            penalties.failed(&[source]);
         }
+
         tokio::time::advance(LOGIN_DELAY_MAX + FORGOTTEN_AFTER).await;
-        assert_eq!(waited(&penalties, &[who]).await, Ok(Duration::ZERO));
-        penalties.failed(&[who]);
-        assert_eq!(waited(&penalties, &[who]).await, Ok(DELAY_MIN));
+        assert_eq!(waited(&penalties, &[source]).await, Ok(Duration::ZERO));
+
+        penalties.failed(&[source]);
+        assert_eq!(waited(&penalties, &[source]).await, Ok(DELAY_MIN));
     }
 
     #[tokio::test(start_paused = true)]
     async fn the_list_of_penalties_is_bounded() {
         let penalties = Penalties::default();
         let sources: Vec<LoginSource> = (0..5000).map(login).collect();
+
         penalties.failed(&sources[..1]);
         tokio::time::advance(Duration::from_millis(1)).await;
         penalties.failed(&sources[1..]);
@@ -262,6 +293,7 @@ mod tests {
             Ok(Duration::ZERO),
             "the oldest penalty is deleted"
         );
+
         tokio::time::advance(LOGIN_DELAY_MAX + FORGOTTEN_AFTER).await;
         penalties.failed(&[login(6000)]);
         assert_eq!(penalties.0.lock().len(), 1, "expired penalties are deleted first");

@@ -35,13 +35,13 @@ impl Permissions {
 
     /// Additionally allows a node's self-metrics, whose names start with `prefixes`.
     pub fn with_own_metrics(&self, prefixes: impl Iterator<Item = String>) -> Self {
-        let Some(granted) = &self.0 else { return self.clone() };
-        Self(Some(Arc::new(Granted { user: granted.user.clone(), own_metrics: prefixes.collect() })))
+        let Some(grants) = &self.0 else { return self.clone() };
+        Self(Some(Arc::new(Granted { user: grants.user.clone(), own_metrics: prefixes.collect() })))
     }
 
     /// The login of the user, or `None` if the agent has no users.
     pub fn login(&self) -> Option<&str> {
-        self.0.as_ref().map(|granted| granted.user.login.as_str())
+        self.0.as_ref().map(|grants| grants.user.login.as_str())
     }
 
     /// The node that the user belongs to. `None` if the user is not a node, or if the agent has no users.
@@ -51,42 +51,58 @@ impl Permissions {
 
     /// Whether SEND to `queue` is allowed.
     pub fn may_send(&self, queue: &str) -> bool {
-        self.0.as_ref().is_none_or(|granted| granted.user.send.iter().any(|one| one == queue))
+        let Some(grants) = &self.0 else { return true };
+        grants.user.send.iter().any(|allowed_queue| allowed_queue == queue)
     }
 
     /// Whether SUBSCRIBE to `queue` is allowed.
     pub fn may_subscribe(&self, queue: &str) -> bool {
-        self.0.as_ref().is_none_or(|granted| granted.user.subscribe.iter().any(|one| one == queue))
+        let Some(grants) = &self.0 else { return true };
+        grants.user.subscribe.iter().any(|allowed_queue| allowed_queue == queue)
     }
 
     /// Whether a metric may have this name. A prefix is compared byte by byte as it is written, so
     /// `dmz.web` also allows `dmz.website`, and `dmz.web.` does not.
     pub fn allows_name(&self, name: &[u8]) -> bool {
-        self.prefixes().is_none_or(|prefixes| has_prefix(name, prefixes)) || self.is_own_metric(name)
+        let Some(prefixes) = self.prefixes() else { return true };
+        has_prefix(name, prefixes) || self.is_own_metric(name)
     }
 
     fn is_own_metric(&self, name: &[u8]) -> bool {
-        self.0.as_ref().is_some_and(|granted| has_prefix(name, &granted.own_metrics))
+        self.0.as_ref().is_some_and(|grants| has_prefix(name, &grants.own_metrics))
     }
 
     /// Whether the user's prefixes allow none of these LF-terminated lines. The node's self-metrics are ignored,
     /// because they are always allowed.
     pub fn allows_none(&self, lines: &[u8]) -> bool {
         let Some(prefixes) = self.prefixes() else { return false };
-        let names = lines.split(|&octet| octet == b'\n').filter_map(name);
-        let mut names = names.filter(|name| !self.is_own_metric(name)).peekable();
-        names.peek().is_some() && !names.any(|name| has_prefix(name, prefixes))
+
+        let mut has_forbidden_name = false;
+        for name in lines.split(|&byte| byte == b'\n').filter_map(name) {
+            if self.is_own_metric(name) {
+                continue;
+            }
+            if has_prefix(name, prefixes) {
+                return false;
+            }
+            has_forbidden_name = true;
+        }
+        has_forbidden_name
     }
 
-    /// Rejects the lines in `checked` whose names are not allowed, starting at index `from`.
-    pub fn refuse_names(&self, checked: &mut Checked, from: u32) {
-        if self.prefixes().is_none() {
+    /// Rejects the `lines` whose names are not allowed, starting at `first_index`.
+    pub fn refuse_names(&self, lines: &mut Checked, first_index: u32) {
+        if !self.has_prefixes() {
             return;
         }
-        let refused =
-            checked.names().enumerate().skip(from as usize).filter(|(_, name)| !self.allows_name(name));
-        checked
-            .revise(Vec::from_iter(refused.map(|(line, _)| (line, Revision::Refused(Reason::NotAllowed)))));
+
+        let mut revisions = Vec::new();
+        for (index, name) in lines.names().enumerate().skip(first_index as usize) {
+            if !self.allows_name(name) {
+                revisions.push((index, Revision::Refused(Reason::NotAllowed)));
+            }
+        }
+        lines.revise(revisions);
     }
 
     /// Whether only some names are allowed.
@@ -97,7 +113,7 @@ impl Permissions {
     /// The allowed prefixes, or `None` if any name is allowed.
     pub(crate) fn prefixes(&self) -> Option<&[String]> {
         let prefixes = &self.0.as_ref()?.user.prefixes;
-        (!prefixes.is_empty()).then_some(prefixes)
+        if prefixes.is_empty() { None } else { Some(prefixes) }
     }
 }
 
@@ -107,7 +123,7 @@ fn has_prefix(name: &[u8], prefixes: &[String]) -> bool {
 
 /// Returns the metric name, which is the first whitespace-separated field. Returns `None` for a blank line.
 fn name(line: &[u8]) -> Option<&[u8]> {
-    line.split(|&octet| matches!(octet, b' ' | b'\t')).find(|field| !field.is_empty())
+    line.split(|&byte| matches!(byte, b' ' | b'\t')).find(|field| !field.is_empty())
 }
 
 #[cfg(test)]
@@ -143,6 +159,7 @@ mod tests {
             !permissions.may_subscribe("/queue/graphite"),
             "permission to send does not include permission to subscribe"
         );
+
         let reader = Permissions::of(&User { subscribe: vec!["/queue/graphite".into()], ..user("reader") });
         assert!(reader.may_subscribe("/queue/graphite") && !reader.may_subscribe("/queue/other"));
         assert!(
@@ -163,8 +180,9 @@ mod tests {
         check(b"", false);
         check(b"dmz.w\xc3\xa4b", true);
         check(b"dmz.w\xc3", false);
-        let any = Permissions::of(&user("any"));
-        assert!(any.allows_name(b"a") && any.allows_name(b""));
+
+        let unrestricted_user = Permissions::of(&user("any"));
+        assert!(unrestricted_user.allows_name(b"a") && unrestricted_user.allows_name(b""));
     }
 
     /// A node merges its self-metrics with other batches. They must not make the other lines count as allowed.
@@ -174,6 +192,7 @@ mod tests {
         let check = |lines: &[u8], expected| {
             assert_eq!(node.allows_none(lines), expected, "{:?}", String::from_utf8_lossy(lines));
         };
+
         check(b"carbon.packetboat.edge.backlog 1 1700000002\neu.a 1 1700000002\n", true);
         check(b"carbon.packetboat.edge.backlog 1 1700000002\n", false);
         check(b"eu.a 1 1700000002\ndmz.web.a 1 1700000002\n", false);
@@ -188,6 +207,7 @@ mod tests {
         let check = |lines: &[u8], expected| {
             assert_eq!(web().allows_none(lines), expected, "{:?}", String::from_utf8_lossy(lines));
         };
+
         check(b"", false);
         check(b"eu.a 1 1700000002\r\n", true);
         check(b" \tdmz.web.a 1 1700000002\r\n\r\n \n", false);

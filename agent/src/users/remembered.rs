@@ -32,7 +32,7 @@ pub(super) struct Remembered(Mutex<RememberedPasscode>);
 #[derive(Debug, Default)]
 struct RememberedPasscode {
     right: Option<Tag>,
-    /// Rate limiter state. Each lookup of a possible guess advances it by `ANSWER_EVERY`.
+    /// Rate limiter state. Each lookup of a possible guess advances it by [`ANSWER_EVERY`].
     next_answer_at: Option<Instant>,
 }
 
@@ -46,14 +46,16 @@ impl Remembered {
     /// exceeded.
     pub(super) fn knows_among_guesses(&self, tag: &Tag) -> bool {
         let now = Instant::now();
-        let mut known = self.0.lock();
-        let next_answer_at =
-            known.next_answer_at.map_or(now, |next_answer_at| next_answer_at.max(now)) + ANSWER_EVERY;
-        if next_answer_at > now + SAVED {
+        let mut cache = self.0.lock();
+
+        let lookup_at = cache.next_answer_at.unwrap_or(now).max(now);
+        let next_lookup_at = lookup_at + ANSWER_EVERY;
+        if next_lookup_at > now + SAVED {
             return false;
         }
-        known.next_answer_at = Some(next_answer_at);
-        known.is_right(tag)
+
+        cache.next_answer_at = Some(next_lookup_at);
+        cache.is_right(tag)
     }
 
     /// Caches `tag` as correct.
@@ -69,26 +71,27 @@ pub(super) struct WrongPasscodes(Mutex<VecDeque<Tag>>);
 impl WrongPasscodes {
     /// Whether `tag` is cached as incorrect.
     pub(super) fn knows(&self, tag: &Tag) -> bool {
-        self.0.lock().iter().any(|wrong| wrong.is(tag))
+        self.0.lock().iter().any(|cached_tag| cached_tag.is(tag))
     }
 
     /// Caches `tag` as incorrect.
     pub(super) fn note(&self, tag: Tag) {
-        let mut wrong = self.0.lock();
+        let mut tags = self.0.lock();
         // Several sessions may have tried it at the same time.
-        if wrong.iter().any(|known| known.is(&tag)) {
+        if tags.iter().any(|cached_tag| cached_tag.is(&tag)) {
             return;
         }
-        if wrong.len() == WRONG_MAX {
-            wrong.pop_front();
+
+        if tags.len() == WRONG_MAX {
+            tags.pop_front();
         }
-        wrong.push_back(tag);
+        tags.push_back(tag);
     }
 }
 
 impl RememberedPasscode {
     fn is_right(&self, tag: &Tag) -> bool {
-        self.right.is_some_and(|right| right.is(tag))
+        self.right.is_some_and(|correct_tag| correct_tag.is(tag))
     }
 }
 
@@ -100,26 +103,31 @@ mod tests {
     #[test]
     fn only_the_last_correct_passcode_is_remembered() {
         let key = Key::draw().unwrap();
-        let (old, new) = (key.tag(&[b"old"]), key.tag(&[b"new"]));
-        let remembered = Remembered::default();
-        assert!(!remembered.knows(&old));
-        remembered.note(old);
-        assert!(remembered.knows(&old) && !remembered.knows(&new));
-        remembered.note(new);
-        assert!(remembered.knows(&new) && !remembered.knows(&old));
+        let old = key.tag(&[b"old"]);
+        let new = key.tag(&[b"new"]);
+        let cache = Remembered::default();
+        assert!(!cache.knows(&old));
+
+        cache.note(old);
+        assert!(cache.knows(&old) && !cache.knows(&new));
+
+        cache.note(new);
+        assert!(cache.knows(&new) && !cache.knows(&old));
     }
 
     #[tokio::test(start_paused = true)]
     async fn guesses_get_a_hundred_cache_lookups_per_second() {
-        let right = Key::draw().unwrap().tag(&[b"right"]);
-        let remembered = Remembered::default();
-        remembered.note(right);
-        let answers = || (0..10_000).filter(|_| remembered.knows_among_guesses(&right)).count();
-        assert_eq!(answers(), 100);
+        let correct_tag = Key::draw().unwrap().tag(&[b"right"]);
+        let cache = Remembered::default();
+        cache.note(correct_tag);
+        let count_hits = || (0..10_000).filter(|_| cache.knows_among_guesses(&correct_tag)).count();
+        assert_eq!(count_hits(), 100);
+
         tokio::time::advance(Duration::from_millis(100)).await;
-        assert_eq!(answers(), 10);
+        assert_eq!(count_hits(), 10);
+
         tokio::time::advance(Duration::from_secs(3600)).await;
-        assert_eq!(answers(), 100, "the allowance never exceeds that of one second");
-        assert!(remembered.knows(&right), "clients that do not guess are not limited");
+        assert_eq!(count_hits(), 100, "the allowance never exceeds that of one second");
+        assert!(cache.knows(&correct_tag), "clients that do not guess are not limited");
     }
 }

@@ -12,8 +12,16 @@ use topology::model::PASSCODE_COSTS_MAX;
 /// Minimum hash output length. A shorter output could match by chance, or is a mistake.
 const OUTPUT_BYTES_MIN: usize = 16;
 /// The cost of a new hash: 19 MiB, 2 passes and 1 lane, as OWASP recommends.
-const NEW: (u32, u32, u32) = (19 * 1024, 2, 1);
+const NEW: HashCost = HashCost { memory_kib: 19 * 1024, passes: 2, lanes: 1 };
 const SALT_BYTES: usize = 16;
+
+/// The cost parameters of argon2.
+#[derive(Clone, Copy)]
+struct HashCost {
+    memory_kib: u32,
+    passes: u32,
+    lanes: u32,
+}
 
 /// A passcode hash with a bounded verification cost. It never appears in `Debug` output or errors.
 #[derive(Clone, PartialEq, Eq)]
@@ -29,12 +37,14 @@ pub enum HashFault {
     )]
     Form,
     /// A cost parameter exceeds its limit.
-    #[error("specifies {what}={asked}, but the maximum is {max}: generate a hash with `packetboat passcode`")]
+    #[error(
+        "specifies {parameter}={value}, but the maximum is {max}: generate a hash with `packetboat passcode`"
+    )]
     Cost {
         /// The name of the parameter in the hash.
-        what: &'static str,
+        parameter: &'static str,
         /// Its value.
-        asked: u32,
+        value: u32,
         /// The maximum allowed value.
         max: u32,
     },
@@ -56,20 +66,22 @@ impl StoredHash {
     pub(super) fn parse(text: &str) -> Result<Self, HashFault> {
         let hash = PasswordHash::new(text).map_err(|_| HashFault::Form)?;
         let params = Params::try_from(&hash).map_err(|_| HashFault::Form)?;
-        let version = hash.version.map_or(Ok(Version::default()), Version::try_from);
-        let is_whole = hash.algorithm == ARGON2ID_IDENT
-            && version.is_ok()
-            && hash.salt.is_some()
-            && hash.hash.is_some_and(|output| output.len() >= OUTPUT_BYTES_MIN);
-        if !is_whole {
+
+        let has_valid_version = hash.version.is_none_or(|version| Version::try_from(version).is_ok());
+        let has_valid_output = hash.hash.is_some_and(|output| output.len() >= OUTPUT_BYTES_MIN);
+        let is_complete =
+            hash.algorithm == ARGON2ID_IDENT && has_valid_version && hash.salt.is_some() && has_valid_output;
+        if !is_complete {
             return Err(HashFault::Form);
         }
+
         let costs = [("m", params.m_cost()), ("t", params.t_cost()), ("p", params.p_cost())];
-        for ((what, asked), max) in costs.into_iter().zip(PASSCODE_COSTS_MAX) {
-            if asked > max {
-                return Err(HashFault::Cost { what, asked, max });
+        for ((parameter, value), max) in costs.into_iter().zip(PASSCODE_COSTS_MAX) {
+            if value > max {
+                return Err(HashFault::Cost { parameter, value, max });
             }
         }
+
         Ok(Self(hash))
     }
 
@@ -81,12 +93,12 @@ impl StoredHash {
 
     /// Returns a dummy hash with the same cost that matches no known passcode, by inverting every output bit.
     pub(super) fn stand_in(&self) -> Self {
-        let mut stand_in = self.0.clone();
-        stand_in.hash = self.0.hash.and_then(|output| {
-            let flipped: Vec<u8> = output.as_bytes().iter().map(|octet| !octet).collect();
-            Output::new(&flipped).ok()
-        });
-        Self(stand_in)
+        let mut dummy = self.0.clone();
+        if let Some(output) = self.0.hash {
+            let inverted_bytes: Vec<u8> = output.as_bytes().iter().map(|byte| !byte).collect();
+            dummy.hash = Output::new(&inverted_bytes).ok();
+        }
+        Self(dummy)
     }
 
     /// Returns the PHC string, which the salt makes unique to each generated hash.
@@ -96,15 +108,17 @@ impl StoredHash {
 }
 
 /// Hashes a new passcode. Returns one PHC line, which takes 19 MiB and about 20 ms to check.
-pub(crate) fn make(passcode: &[u8]) -> Result<String, MakeError> {
+pub(crate) fn hash_passcode(passcode: &[u8]) -> Result<String, MakeError> {
     make_at_cost(passcode, NEW)
 }
 
-/// Hashes a passcode at the given cost: KiB of memory, passes, lanes.
-fn make_at_cost(passcode: &[u8], (memory, passes, lanes): (u32, u32, u32)) -> Result<String, MakeError> {
+/// Hashes a passcode with a random salt.
+fn make_at_cost(passcode: &[u8], cost: HashCost) -> Result<String, MakeError> {
     let mut salt = [0; SALT_BYTES];
     getrandom::fill(&mut salt)?;
-    let params = Params::new(memory, passes, lanes, None).map_err(|error| MakeError::Hash(error.into()))?;
+
+    let params = Params::new(cost.memory_kib, cost.passes, cost.lanes, None)
+        .map_err(|error| MakeError::Hash(error.into()))?;
     let argon2 = Argon2::new(Algorithm::Argon2id, Version::V0x13, params);
     let hash = argon2.hash_password_with_salt(passcode, &salt).map_err(MakeError::Hash)?;
     Ok(hash.to_string())
@@ -121,13 +135,13 @@ pub(crate) mod tests {
     use super::*;
 
     /// A hash that is quick to check.
-    pub(crate) fn quick(passcode: &str) -> String {
-        make_at_cost(passcode.as_bytes(), (8, 1, 1)).unwrap()
+    pub(crate) fn quick_hash(passcode: &str) -> String {
+        make_at_cost(passcode.as_bytes(), HashCost { memory_kib: 8, passes: 1, lanes: 1 }).unwrap()
     }
 
     #[test]
     fn only_the_exact_passcode_matches_its_hash() {
-        let hash = StoredHash::parse(&quick("correct horse")).unwrap();
+        let hash = StoredHash::parse(&quick_hash("correct horse")).unwrap();
         assert!(hash.fits(b"correct horse"));
         for wrong in [&b""[..], b"correct hors", b"correct horse ", b"Correct horse", &[0xff; 5000]] {
             assert!(!hash.fits(wrong));
@@ -144,37 +158,39 @@ pub(crate) mod tests {
 
     #[test]
     fn a_new_hash_has_the_cost_that_owasp_recommends() {
-        let text = make(b"correct horse").unwrap();
+        let text = hash_passcode(b"correct horse").unwrap();
         assert!(text.starts_with("$argon2id$v=19$m=19456,t=2,p=1$"), "{text}");
         assert!(StoredHash::parse(&text).unwrap().fits(b"correct horse"));
-        assert_ne!(make(b"correct horse").unwrap(), text, "each hash has its own salt");
+        assert_ne!(hash_passcode(b"correct horse").unwrap(), text, "each hash has its own salt");
     }
 
     #[test]
     fn a_stand_in_hash_costs_as_much_and_matches_no_passcode() {
-        let hash = StoredHash::parse(&quick("correct horse")).unwrap();
-        let stand_in = hash.stand_in();
-        assert!(!stand_in.fits(b"correct horse"));
+        let hash = StoredHash::parse(&quick_hash("correct horse")).unwrap();
+        let dummy = hash.stand_in();
+        assert!(!dummy.fits(b"correct horse"));
+
         let shape = |hash: &StoredHash| {
             let PasswordHash { algorithm, version, params, salt, hash } = hash.0.clone();
             let lengths = (salt.map(|salt| salt.len()), hash.map(|output| output.len()));
             (algorithm, version, params.to_string(), lengths)
         };
-        assert_eq!(shape(&stand_in), shape(&hash));
-        assert_ne!(stand_in, hash);
-        assert!(StoredHash::parse(&stand_in.text()).is_ok());
+        assert_eq!(shape(&dummy), shape(&hash));
+        assert_ne!(dummy, hash);
+        assert!(StoredHash::parse(&dummy.text()).is_ok());
     }
 
     #[test]
     fn a_malformed_or_too_costly_hash_is_rejected_and_never_shown() {
         const SALT: &str = "c29tZXNhbHQ";
         const HASH: &str = "CTFhFdXPJO1aFaMaO6Mm5c8y7cJHAph8ArZWb2GRPPc";
-        let cost = |params: &str| format!("$argon2id$v=19${params}${SALT}${HASH}");
+        let phc_string = |params: &str| format!("$argon2id$v=19${params}${SALT}${HASH}");
         let check = |text: &str, expected: HashFault| {
-            let fault = StoredHash::parse(text).unwrap_err();
-            assert!(!fault.to_string().contains(HASH), "{fault}");
-            assert_eq!(fault, expected, "{text}");
+            let error = StoredHash::parse(text).unwrap_err();
+            assert!(!error.to_string().contains(HASH), "{error}");
+            assert_eq!(error, expected, "{text}");
         };
+
         for text in [
             "",
             "correct horse",
@@ -184,21 +200,25 @@ pub(crate) mod tests {
             &format!("$argon2id$v=18$m=8,t=1,p=1${SALT}${HASH}"),
             &format!("$argon2id$v=19$m=8,t=1,p=1${SALT}$CTFhFdXPJO1aFaMaO6M"),
             &format!("$2b$12${SALT}${HASH}"),
-            &cost("m=4,t=1,p=1"),
-            &cost("m=8,t=0,p=1"),
-            &cost("m=x,t=1,p=1"),
-            &format!("{} ", cost("m=8,t=1,p=1")),
+            &phc_string("m=4,t=1,p=1"),
+            &phc_string("m=8,t=0,p=1"),
+            &phc_string("m=x,t=1,p=1"),
+            &format!("{} ", phc_string("m=8,t=1,p=1")),
         ] {
             check(text, HashFault::Form);
         }
-        check(&cost("m=4194304,t=1,p=1"), HashFault::Cost { what: "m", asked: 4_194_304, max: 65_536 });
-        check(&cost("m=65536,t=11,p=1"), HashFault::Cost { what: "t", asked: 11, max: 10 });
-        check(&cost("m=1024,t=1,p=17"), HashFault::Cost { what: "p", asked: 17, max: 16 });
+
+        check(
+            &phc_string("m=4194304,t=1,p=1"),
+            HashFault::Cost { parameter: "m", value: 4_194_304, max: 65_536 },
+        );
+        check(&phc_string("m=65536,t=11,p=1"), HashFault::Cost { parameter: "t", value: 11, max: 10 });
+        check(&phc_string("m=1024,t=1,p=17"), HashFault::Cost { parameter: "p", value: 17, max: 16 });
     }
 
     #[test]
     fn a_hash_is_not_shown() {
-        let text = quick("correct horse");
+        let text = quick_hash("correct horse");
         assert_eq!(format!("{:?}", StoredHash::parse(&text).unwrap()), "StoredHash(..)");
     }
 }

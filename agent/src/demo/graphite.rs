@@ -22,13 +22,14 @@ pub(super) async fn serve(listener: TcpListener, ledger: Ledger, stop: Cancellat
 /// Counts the lines of one connection. The kernel sends the FIN when the stream is dropped, after the last
 /// byte was read.
 async fn count(mut stream: TcpStream, ledger: Ledger) -> std::io::Result<()> {
-    let mut unread = Vec::with_capacity(READ_BYTES);
-    while stream.read_buf(&mut unread).await? > 0 {
-        if let Some(end) = memchr::memrchr(b'\n', &unread) {
-            ledger.enter(&unread[..=end]);
-            unread.drain(..=end);
+    let mut buffer = Vec::with_capacity(READ_BYTES);
+    while stream.read_buf(&mut buffer).await? > 0 {
+        if let Some(last_newline) = memchr::memrchr(b'\n', &buffer) {
+            ledger.enter(&buffer[..=last_newline]);
+            buffer.drain(..=last_newline);
         }
-        if unread.len() >= READ_BYTES {
+
+        if buffer.len() >= READ_BYTES {
             // This makes the kernel send a reset, because a FIN would be a receipt.
             stream.set_zero_linger()?;
             return Err(std::io::Error::other("line too long"));
@@ -47,24 +48,27 @@ mod tests {
     async fn with_graphite(test: impl AsyncFnOnce(std::net::SocketAddr, &Ledger)) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
-        let (ledger, stop) = (Ledger::default(), CancellationToken::new());
-        let serving = serve(listener, ledger.clone(), stop.clone());
-        let testing = async {
+        let ledger = Ledger::default();
+        let stop = CancellationToken::new();
+
+        let server = serve(listener, ledger.clone(), stop.clone());
+        let client = async {
             test(address, &ledger).await;
             stop.cancel();
         };
-        let (served, ()) = tokio::join!(serving, testing);
-        served.unwrap();
+        let (result, ()) = tokio::join!(server, client);
+        result.unwrap();
     }
 
     #[tokio::test]
     async fn a_half_close_is_acknowledged_once_every_line_is_counted() {
         with_graphite(async |address, ledger| {
             let mut stream = TcpStream::connect(address).await.unwrap();
-            for octet in b"a 1 10\na 1 11\na 1 10\n" {
-                stream.write_all(&[*octet]).await.unwrap();
+            for byte in b"a 1 10\na 1 11\na 1 10\n" {
+                stream.write_all(&[*byte]).await.unwrap();
             }
             stream.shutdown().await.unwrap();
+
             assert_eq!(stream.read(&mut [0; 8]).await.unwrap(), 0, "a FIN");
             assert_eq!((ledger.counts().metrics, ledger.counts().copies), (2, 1));
         })
@@ -77,6 +81,7 @@ mod tests {
             let mut stream = TcpStream::connect(address).await.unwrap();
             stream.write_all(b"a 1 10\na 1 1").await.unwrap();
             stream.shutdown().await.unwrap();
+
             assert_eq!(stream.read(&mut [0; 8]).await.unwrap(), 0);
             assert_eq!((ledger.counts().metrics, ledger.counts().odd), (1, 0));
         })
@@ -89,6 +94,7 @@ mod tests {
             let mut stream = TcpStream::connect(address).await.unwrap();
             // The reset may arrive while the client still writes.
             drop(stream.write_all(&vec![b'x'; 4 * READ_BYTES]).await);
+
             assert!(stream.read(&mut [0; 8]).await.is_err(), "a reset");
             assert_eq!(ledger.counts().odd, 0);
         })

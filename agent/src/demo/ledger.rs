@@ -34,7 +34,7 @@ impl Ledger {
     /// Records LF-terminated `lines`.
     pub(crate) fn enter(&self, lines: &[u8]) {
         let mut entries = self.0.lock();
-        for line in lines.split(|&octet| octet == b'\n').filter(|line| !line.is_empty()) {
+        for line in lines.split(|&byte| byte == b'\n').filter(|line| !line.is_empty()) {
             entries.enter(line);
         }
     }
@@ -47,24 +47,28 @@ impl Ledger {
     pub(crate) fn missing_in(&self, other: &Self) -> u64 {
         let entries = self.0.lock();
         let other = other.0.lock();
-        let nothing = Seconds::default();
-        let missing = entries
-            .seconds
-            .iter()
-            .map(|(name, seconds)| seconds.missing_in(other.seconds.get(name).unwrap_or(&nothing)));
-        missing.sum()
+        let no_timestamps = Seconds::default();
+
+        let mut missing_count = 0;
+        for (name, timestamps) in &entries.seconds {
+            let other_timestamps = other.seconds.get(name).unwrap_or(&no_timestamps);
+            missing_count += timestamps.missing_in(other_timestamps);
+        }
+        missing_count
     }
 }
 
 impl Entries {
     fn enter(&mut self, line: &[u8]) {
-        let Some((name, second)) = identity(line) else {
+        let Some((name, timestamp)) = identity(line) else {
             self.counts.odd += 1;
             return;
         };
+
+        // `entry` needs an owned name, so use it only for a new series.
         let is_new = match self.seconds.get_mut(name) {
-            Some(seconds) => seconds.insert(second),
-            None => self.seconds.entry(name.into()).or_default().insert(second),
+            Some(timestamps) => timestamps.insert(timestamp),
+            None => self.seconds.entry(name.into()).or_default().insert(timestamp),
         };
         if is_new {
             self.counts.metrics += 1;
@@ -76,50 +80,77 @@ impl Entries {
 
 /// Returns name and timestamp of `name value timestamp`.
 fn identity(line: &[u8]) -> Option<(&[u8], i64)> {
-    let mut fields = line.split(|&octet| octet == b' ');
-    let (name, _value, timestamp) = (fields.next()?, fields.next()?, fields.next()?);
-    let second = std::str::from_utf8(timestamp).ok()?.parse().ok()?;
-    fields.next().is_none().then_some((name, second))
+    let mut fields = line.split(|&byte| byte == b' ');
+    let name = fields.next()?;
+    let _value = fields.next()?;
+    let timestamp = fields.next()?;
+    if fields.next().is_some() {
+        return None;
+    }
+
+    let timestamp = std::str::from_utf8(timestamp).ok()?.parse().ok()?;
+    Some((name, timestamp))
 }
 
-/// A set of timestamps in seconds, stored as sorted, non-adjacent, inclusive ranges.
+/// A set of timestamps in seconds, stored as sorted, non-adjacent ranges.
 #[derive(Debug, Default, PartialEq, Eq)]
-struct Seconds(Vec<(i64, i64)>);
+struct Seconds(Vec<TimestampRange>);
 
 impl Seconds {
-    /// Adds a second. Returns `false` if it was already in the set.
-    fn insert(&mut self, second: i64) -> bool {
-        let spans = &mut self.0;
-        let next = spans.partition_point(|&(first, _)| first <= second);
-        let joins_next = spans.get(next).is_some_and(|&(first, _)| first == second + 1);
-        let before = next.checked_sub(1).map(|before| spans[before].1);
-        match before {
-            Some(last) if last >= second => return false,
-            Some(last) if last + 1 == second && joins_next => {
-                spans[next - 1].1 = spans[next].1;
-                spans.remove(next);
+    /// Adds a timestamp. Returns `false` if it was already in the set.
+    fn insert(&mut self, timestamp: i64) -> bool {
+        let ranges = &mut self.0;
+        let next = ranges.partition_point(|range| range.first <= timestamp);
+        let previous_range = ranges[..next].last();
+        if previous_range.is_some_and(|range| range.last >= timestamp) {
+            return false;
+        }
+
+        let joins_previous = previous_range.is_some_and(|range| range.last + 1 == timestamp);
+        let joins_next = ranges.get(next).is_some_and(|range| range.first == timestamp + 1);
+        match (joins_previous, joins_next) {
+            (true, true) => {
+                ranges[next - 1].last = ranges[next].last;
+                ranges.remove(next);
             }
-            Some(last) if last + 1 == second => spans[next - 1].1 = second,
-            _ if joins_next => spans[next].0 = second,
-            _ => spans.insert(next, (second, second)),
+            (true, false) => ranges[next - 1].last = timestamp,
+            (false, true) => ranges[next].first = timestamp,
+            (false, false) => ranges.insert(next, TimestampRange { first: timestamp, last: timestamp }),
         }
         true
     }
 
     fn missing_in(&self, other: &Self) -> u64 {
-        self.0.iter().map(|&span| length(span) - other.covered(span)).sum()
+        self.0.iter().map(|&range| range.len() - other.covered(range)).sum()
     }
 
-    /// How many seconds of a span are in the set.
-    fn covered(&self, (first, last): (i64, i64)) -> u64 {
-        let from = self.0.partition_point(|&(_, end)| end < first);
-        let spans = self.0[from..].iter().take_while(|&&(start, _)| start <= last);
-        spans.map(|&(start, end)| length((start.max(first), end.min(last)))).sum()
+    /// How many timestamps of the set are within `bounds`.
+    fn covered(&self, bounds: TimestampRange) -> u64 {
+        let start = self.0.partition_point(|range| range.last < bounds.first);
+        self.0[start..]
+            .iter()
+            .take_while(|range| range.first <= bounds.last)
+            .map(|range| range.intersection(bounds).len())
+            .sum()
     }
 }
 
-fn length((first, last): (i64, i64)) -> u64 {
-    last.abs_diff(first) + 1
+/// A non-empty, inclusive range of timestamps in seconds.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct TimestampRange {
+    first: i64,
+    last: i64,
+}
+
+impl TimestampRange {
+    fn len(self) -> u64 {
+        self.last.abs_diff(self.first) + 1
+    }
+
+    /// The two ranges must overlap.
+    fn intersection(self, other: Self) -> Self {
+        Self { first: self.first.max(other.first), last: self.last.min(other.last) }
+    }
 }
 
 #[cfg(test)]
@@ -150,13 +181,16 @@ mod tests {
 
     #[test]
     fn metrics_that_never_arrived_are_missing() {
-        let (sent, came) = (Ledger::default(), Ledger::default());
-        sent.enter(b"a 1 10\na 1 11\na 1 12\nb 1 10\n");
-        assert_eq!(sent.missing_in(&came), 4);
-        came.enter(b"a 1 11\nstranger 1 1\n");
-        assert_eq!(sent.missing_in(&came), 3);
-        came.enter(b"b 1 10\na 1 12\na 1 10\n");
-        assert_eq!(sent.missing_in(&came), 0);
+        let sender = Ledger::default();
+        let receiver = Ledger::default();
+        sender.enter(b"a 1 10\na 1 11\na 1 12\nb 1 10\n");
+        assert_eq!(sender.missing_in(&receiver), 4);
+
+        receiver.enter(b"a 1 11\nstranger 1 1\n");
+        assert_eq!(sender.missing_in(&receiver), 3);
+
+        receiver.enter(b"b 1 10\na 1 12\na 1 10\n");
+        assert_eq!(sender.missing_in(&receiver), 0);
     }
 
     #[test]
@@ -164,23 +198,29 @@ mod tests {
         let mut seconds = Seconds::default();
         assert!((0..1000).filter(|second| second % 3 != 1).all(|second| seconds.insert(second)));
         assert!((0..1000).filter(|second| second % 3 == 1).all(|second| seconds.insert(second)));
-        assert_eq!(seconds, Seconds(vec![(0, 999)]));
+        assert_eq!(seconds, Seconds(vec![TimestampRange { first: 0, last: 999 }]));
     }
 
     proptest! {
         #[test]
-        fn spans_agree_with_a_set(mine in prop::collection::vec(0..40_i64, 0..60), others in prop::collection::vec(0..40_i64, 0..60)) {
-            let (mut spans, mut set) = (Seconds::default(), BTreeSet::new());
-            for second in mine {
-                prop_assert_eq!(spans.insert(second), set.insert(second));
+        fn ranges_agree_with_a_set(
+            timestamps in prop::collection::vec(0..40_i64, 0..60),
+            other_timestamps in prop::collection::vec(0..40_i64, 0..60),
+        ) {
+            let mut ranges = Seconds::default();
+            let mut set = BTreeSet::new();
+            for timestamp in timestamps {
+                prop_assert_eq!(ranges.insert(timestamp), set.insert(timestamp));
             }
-            prop_assert!(spans.0.windows(2).all(|pair| pair[0].1 + 1 < pair[1].0));
-            let (mut other, mut other_set) = (Seconds::default(), BTreeSet::new());
-            for second in others {
-                other.insert(second);
-                other_set.insert(second);
+            prop_assert!(ranges.0.windows(2).all(|pair| pair[0].last + 1 < pair[1].first));
+
+            let mut other_ranges = Seconds::default();
+            let mut other_set = BTreeSet::new();
+            for timestamp in other_timestamps {
+                other_ranges.insert(timestamp);
+                other_set.insert(timestamp);
             }
-            prop_assert_eq!(spans.missing_in(&other), set.difference(&other_set).count() as u64);
+            prop_assert_eq!(ranges.missing_in(&other_ranges), set.difference(&other_set).count() as u64);
         }
     }
 }

@@ -46,7 +46,7 @@ impl DemoLink {
         *self.cut.borrow()
     }
 
-    /// The number of bytes that have arrived at the far end so far.
+    /// The number of bytes that have reached the upstream so far.
     pub(super) fn carried_bytes(&self) -> u64 {
         self.carried.load(Ordering::Relaxed)
     }
@@ -62,27 +62,30 @@ impl DemoLink {
     }
 
     async fn connect(self, mut client: TcpStream, upstream: SocketAddr) -> std::io::Result<()> {
-        let mut cut = self.cut.subscribe();
-        let is_whole = timeout(HANG_MAX, cut.wait_for(|cut| !cut)).await.is_ok();
-        if !is_whole {
+        let mut outage = self.cut.subscribe();
+        let is_up = timeout(HANG_MAX, outage.wait_for(|is_cut| !is_cut)).await.is_ok();
+        if !is_up {
             // The kernel now sends RST instead of FIN when the stream is dropped.
             return client.set_zero_linger();
         }
+
         let mut upstream = TcpStream::connect(upstream).await?;
         client.set_nodelay(true)?;
         upstream.set_nodelay(true)?;
-        let was_cut = {
+
+        let must_reset = {
             let (from_client, to_client) = client.split();
             let (from_upstream, to_upstream) = upstream.split();
-            let there = carry(from_client, to_upstream, Some(&self.carried));
-            let back = carry(from_upstream, to_client, None);
+            let outbound = carry(from_client, to_upstream, Some(&self.carried));
+            let inbound = carry(from_upstream, to_client, None);
             tokio::select! {
                 biased;
-                _ = cut.wait_for(|cut| *cut) => true,
-                ended = async { tokio::try_join!(there, back) } => ended.is_err(),
+                _ = outage.wait_for(|is_cut| *is_cut) => true,
+                result = async { tokio::try_join!(outbound, inbound) } => result.is_err(),
             }
         };
-        if was_cut {
+
+        if must_reset {
             client.set_zero_linger()?;
             upstream.set_zero_linger()?;
         }
@@ -92,32 +95,38 @@ impl DemoLink {
 
 /// Copies one direction until its half-close. Each chunk arrives after [`ONE_WAY`].
 async fn carry(
-    mut from: impl AsyncRead + Unpin,
-    mut to: impl AsyncWrite + Unpin,
-    carried: Option<&AtomicU64>,
+    mut reader: impl AsyncRead + Unpin,
+    mut writer: impl AsyncWrite + Unpin,
+    byte_counter: Option<&AtomicU64>,
 ) -> std::io::Result<()> {
-    let (leaving, mut arriving) = mpsc::channel(CHUNKS);
-    let reading = async move {
+    let (chunk_sender, mut chunk_receiver) = mpsc::channel(CHUNKS);
+
+    let read_loop = async move {
         loop {
             let mut chunk = Vec::with_capacity(CHUNK_BYTES);
-            let is_at_end = from.read_buf(&mut chunk).await? == 0;
-            let lands_at = Instant::now() + ONE_WAY;
-            if leaving.send((lands_at, chunk)).await.is_err() || is_at_end {
+            let is_eof = reader.read_buf(&mut chunk).await? == 0;
+
+            let arrives_at = Instant::now() + ONE_WAY;
+            let send_result = chunk_sender.send((arrives_at, chunk)).await;
+            if is_eof || send_result.is_err() {
                 return Ok(());
             }
         }
     };
-    let writing = async {
-        while let Some((lands_at, chunk)) = arriving.recv().await {
-            sleep_until(lands_at).await;
-            to.write_all(&chunk).await?;
-            if let Some(carried) = carried {
-                carried.fetch_add(chunk.len() as u64, Ordering::Relaxed);
+
+    let write_loop = async {
+        while let Some((arrives_at, chunk)) = chunk_receiver.recv().await {
+            sleep_until(arrives_at).await;
+            writer.write_all(&chunk).await?;
+            if let Some(byte_counter) = byte_counter {
+                byte_counter.fetch_add(chunk.len() as u64, Ordering::Relaxed);
             }
         }
-        to.shutdown().await
+        writer.shutdown().await
     };
-    tokio::try_join!(reading, writing).map(|((), ())| ())
+
+    tokio::try_join!(read_loop, write_loop)?;
+    Ok(())
 }
 
 #[cfg(test)]
@@ -126,38 +135,41 @@ mod tests {
 
     use super::*;
 
-    /// Runs `test` with a link, the address of its near end and the listener at its far end.
+    /// Runs `test` with a link, the address of its proxy and the upstream's listener.
     async fn with_link(test: impl AsyncFnOnce(&DemoLink, SocketAddr, &TcpListener)) {
-        let near = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let far = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let (near_address, far_address) = (near.local_addr().unwrap(), far.local_addr().unwrap());
-        let (link, stop) = (DemoLink::default(), CancellationToken::new());
-        let testing = async {
-            test(&link, near_address, &far).await;
+        let proxy_listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let upstream_listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let proxy_address = proxy_listener.local_addr().unwrap();
+        let upstream_address = upstream_listener.local_addr().unwrap();
+        let link = DemoLink::default();
+        let stop = CancellationToken::new();
+
+        let proxy = link.clone().serve(proxy_listener, upstream_address, stop.clone());
+        let client = async {
+            test(&link, proxy_address, &upstream_listener).await;
             stop.cancel();
         };
-        let (served, ()) = tokio::join!(
-            link.clone().serve(near, far_address, stop.clone()),
-            timeout(HANG_MAX, testing).map(|done| done.unwrap())
-        );
-        served.unwrap();
+        let (result, ()) = tokio::join!(proxy, timeout(HANG_MAX, client).map(Result::unwrap));
+        result.unwrap();
     }
 
     #[tokio::test]
     async fn bytes_and_half_closes_pass_both_ways() {
-        with_link(async |link, near, far| {
-            let mut client = TcpStream::connect(near).await.unwrap();
-            let (mut upstream, _) = far.accept().await.unwrap();
+        with_link(async |link, proxy_address, upstream_listener| {
+            let mut client = TcpStream::connect(proxy_address).await.unwrap();
+            let (mut upstream, _) = upstream_listener.accept().await.unwrap();
+
             client.write_all(b"there").await.unwrap();
             client.shutdown().await.unwrap();
-            let mut heard = String::new();
-            upstream.read_to_string(&mut heard).await.unwrap();
-            assert_eq!(heard, "there");
+            let mut text = String::new();
+            upstream.read_to_string(&mut text).await.unwrap();
+            assert_eq!(text, "there");
+
             upstream.write_all(b"back").await.unwrap();
             drop(upstream);
-            heard.clear();
-            client.read_to_string(&mut heard).await.unwrap();
-            assert_eq!(heard, "back");
+            text.clear();
+            client.read_to_string(&mut text).await.unwrap();
+            assert_eq!(text, "back");
             assert_eq!(link.carried_bytes(), 5);
         })
         .await;
@@ -165,28 +177,21 @@ mod tests {
 
     #[tokio::test]
     async fn an_outage_resets_both_ends_and_new_connections_hang_until_it_ends() {
-        with_link(async |link, near, far| {
-            let mut client = TcpStream::connect(near).await.unwrap();
-            let (mut upstream, _) = far.accept().await.unwrap();
+        with_link(async |link, proxy_address, upstream_listener| {
+            let mut client = TcpStream::connect(proxy_address).await.unwrap();
+            let (mut upstream, _) = upstream_listener.accept().await.unwrap();
+
             link.cut();
             assert!(link.is_cut());
-            assert!(
-                client
-                    .read_u8()
-                    .await
-                    .is_err_and(|error| error.kind() == std::io::ErrorKind::ConnectionReset)
-            );
-            assert!(
-                upstream
-                    .read_u8()
-                    .await
-                    .is_err_and(|error| error.kind() == std::io::ErrorKind::ConnectionReset)
-            );
-            let mut client = TcpStream::connect(near).await.unwrap();
+            assert_eq!(client.read_u8().await.unwrap_err().kind(), std::io::ErrorKind::ConnectionReset);
+            assert_eq!(upstream.read_u8().await.unwrap_err().kind(), std::io::ErrorKind::ConnectionReset);
+
+            let mut client = TcpStream::connect(proxy_address).await.unwrap();
             client.write_all(b"x").await.unwrap();
-            assert!(far.accept().now_or_never().is_none());
+            assert!(upstream_listener.accept().now_or_never().is_none());
+
             link.restore();
-            let (mut upstream, _) = far.accept().await.unwrap();
+            let (mut upstream, _) = upstream_listener.accept().await.unwrap();
             assert_eq!(upstream.read_u8().await.unwrap(), b'x');
         })
         .await;

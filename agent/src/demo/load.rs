@@ -31,20 +31,32 @@ pub(super) struct LoadGenerator {
 
 impl LoadGenerator {
     /// The first values are due now.
-    pub(super) fn new(region: &'static str, names: Range<u32>, clock: &Clock) -> Self {
-        let slots = SLOTS_MIN.max(u32::try_from(names.len()).unwrap_or(u32::MAX).div_ceil(SLOT_NAMES_MAX));
-        Self { region, names, slots, started: Instant::now(), first_second: clock.now_seconds(), next: 0 }
+    pub(super) fn new(region: &'static str, series: Range<u32>, clock: &Clock) -> Self {
+        let series_count = u32::try_from(series.len()).unwrap_or(u32::MAX);
+        Self {
+            region,
+            names: series,
+            slots: series_count.div_ceil(SLOT_NAMES_MAX).max(SLOTS_MIN),
+            started: Instant::now(),
+            first_second: clock.now_seconds(),
+            next: 0,
+        }
     }
 
     /// Waits until the next slot is due and returns its LF-terminated lines. Cancel-safe.
     pub(super) async fn next(&mut self) -> Vec<u8> {
-        let slots = u64::from(self.slots);
-        let offset =
-            Duration::from_secs(self.next / slots) + Duration::from_secs(1) / self.slots * self.slot();
+        let slot_duration = Duration::from_secs(1) / self.slots;
+        let offset = Duration::from_secs(self.completed_seconds()) + slot_duration * self.slot();
         sleep_until(self.started + offset).await;
+
         let lines = self.lines();
         self.next += 1;
         lines
+    }
+
+    /// The number of seconds whose slots have all been generated.
+    fn completed_seconds(&self) -> u64 {
+        self.next / u64::from(self.slots)
     }
 
     /// The index of the next slot within its second.
@@ -53,23 +65,33 @@ impl LoadGenerator {
     }
 
     fn lines(&self) -> Vec<u8> {
-        let second = self.first_second.saturating_add_unsigned(self.next / u64::from(self.slots));
-        let (mut lines, region) = (Vec::new(), self.region);
-        for name in self.names.clone().filter(|name| name % self.slots == self.slot()) {
-            let (host, nth) = (name / NAMES_OF_A_HOST, name % NAMES_OF_A_HOST);
-            let (kind, nth) = (KINDS[nth as usize % KINDS.len()], nth as usize / KINDS.len());
-            let hundredths = noise(name, second) % 10_000;
-            let (whole, rest) = (hundredths / 100, hundredths % 100);
+        let timestamp = self.first_second.saturating_add_unsigned(self.completed_seconds());
+        let region = self.region;
+
+        let mut lines = Vec::new();
+        for series in self.names.clone().filter(|series| series % self.slots == self.slot()) {
+            let host = series / NAMES_OF_A_HOST;
+            let index_in_host = (series % NAMES_OF_A_HOST) as usize;
+            let kind = KINDS[index_in_host % KINDS.len()];
+            let instance = index_in_host / KINDS.len();
+
+            let hundredths = noise(series, timestamp) % 10_000;
+            let integer = hundredths / 100;
+            let fraction = hundredths % 100;
+
             // Writing to a Vec cannot fail.
-            _ = writeln!(lines, "{region}.host{host:03}.{kind}{nth} {whole}.{rest:02} {second}");
+            _ = writeln!(
+                lines,
+                "{region}.host{host:03}.{kind}{instance} {integer}.{fraction:02} {timestamp}"
+            );
         }
         lines
     }
 }
 
 /// Returns a pseudorandom number (SplitMix64), so that the values compress no better than real ones.
-fn noise(name: u32, second: i64) -> u64 {
-    let mut noise = u64::from(name).rotate_left(40) ^ second.unsigned_abs();
+fn noise(series: u32, timestamp: i64) -> u64 {
+    let mut noise = u64::from(series).rotate_left(40) ^ timestamp.unsigned_abs();
     noise = (noise ^ (noise >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     noise = (noise ^ (noise >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
     noise ^ (noise >> 31)
@@ -83,21 +105,23 @@ mod tests {
     use super::*;
     use crate::demo::ledger::{Counts, Ledger};
 
-    fn load(names: Range<u32>) -> LoadGenerator {
-        LoadGenerator::new("us", names, &Clock::manual(Arc::new(AtomicI64::new(1_000_000))))
+    fn load(series: Range<u32>) -> LoadGenerator {
+        LoadGenerator::new("us", series, &Clock::manual(Arc::new(AtomicI64::new(1_000_000))))
     }
 
     #[tokio::test(start_paused = true)]
     async fn every_name_has_one_value_every_second() {
-        for names in [0..1, 3..7, 0..20_000, 500..30_500] {
-            let count = names.len() as u64;
-            let mut load = load(names);
+        for series in [0..1, 3..7, 0..20_000, 500..30_500] {
+            let count = series.len() as u64;
+            let mut load = load(series);
             let ledger = Ledger::default();
+
             for _ in 0..3 * load.slots {
                 let lines = load.next().await;
                 assert!(memchr::memchr_iter(b'\n', &lines).count() <= SLOT_NAMES_MAX as usize);
                 ledger.enter(&lines);
             }
+
             assert_eq!(ledger.counts(), Counts { metrics: 3 * count, copies: 0, odd: 0 });
             assert!(load.started.elapsed() < Duration::from_secs(3));
             assert!(load.started.elapsed() > Duration::from_secs(2));
@@ -109,10 +133,12 @@ mod tests {
         let mut load = load(0..1);
         load.next().await;
         tokio::time::advance(Duration::from_secs(5)).await;
+
         let ledger = Ledger::default();
         for _ in 0..5 * load.slots {
             ledger.enter(&load.next().await);
         }
+
         assert_eq!(load.started.elapsed().as_secs(), 5, "the producer does not wait");
         assert_eq!(ledger.counts().metrics, 5);
     }
@@ -123,6 +149,7 @@ mod tests {
         let lines =
             (0..u64::from(load.slots)).map(|next| LoadGenerator { next, names: 1234..1235, ..load }.lines());
         let lines = String::from_utf8(lines.collect::<Vec<_>>().concat()).unwrap();
+
         let value: f64 = lines
             .strip_prefix("us.host012.load3 ")
             .and_then(|rest| rest.strip_suffix(" 1000\n"))

@@ -23,10 +23,11 @@ impl LogTail {
 /// The log subscriber writes each event with a single call.
 impl io::Write for LogTail {
     fn write(&mut self, event: &[u8]) -> io::Result<usize> {
-        let mut kept = self.0.lock();
-        kept.extend(String::from_utf8_lossy(event).lines().map(str::to_owned));
-        let surplus = kept.len().saturating_sub(LINES_MAX);
-        kept.drain(..surplus);
+        let mut lines = self.0.lock();
+        lines.extend(String::from_utf8_lossy(event).lines().map(str::to_owned));
+
+        let surplus = lines.len().saturating_sub(LINES_MAX);
+        lines.drain(..surplus);
         Ok(event.len())
     }
 
@@ -47,6 +48,7 @@ mod tests {
         for line in 0..LINES_MAX + 2 {
             log.clone().write_all(format!("{line}\n").as_bytes()).unwrap();
         }
+
         let lines = log.lines();
         assert_eq!((lines.len(), lines[0].as_str()), (LINES_MAX, "2"));
     }
@@ -55,8 +57,11 @@ mod tests {
     fn log_records_arrive_line_by_line() {
         let log = LogTail::default();
         let writer = log.clone();
-        let logging = tracing_subscriber::fmt().with_writer(move || writer.clone()).without_time().finish();
-        tracing::subscriber::with_default(logging, || tracing::warn!(link = "eu", "the link is down"));
+        let subscriber =
+            tracing_subscriber::fmt().with_writer(move || writer.clone()).without_time().finish();
+
+        tracing::subscriber::with_default(subscriber, || tracing::warn!(link = "eu", "the link is down"));
+
         assert_eq!(log.lines().len(), 1);
         assert!(log.lines()[0].contains("the link is down"));
     }

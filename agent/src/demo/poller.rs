@@ -40,14 +40,19 @@ pub(crate) struct NodeSnapshot {
 }
 
 impl From<Status> for NodeSnapshot {
-    fn from(Status { now_ms, links, spool, .. }: Status) -> Self {
-        let count = |number: i64| number.max(0).unsigned_abs();
+    fn from(status: Status) -> Self {
+        let Status { now_ms, links, spool, .. } = status;
+        let link_state = match links.first() {
+            Some(link) => link.state.to_string(),
+            None => String::new(),
+        };
+
         Self {
-            accepted: count(spool.accepted.lines),
-            backlog: count(spool.waiting_lines()),
+            accepted: u64::try_from(spool.accepted.lines).unwrap_or(0),
+            backlog: u64::try_from(spool.waiting_lines()).unwrap_or(0),
             oldest: now_ms.since(spool.oldest().unwrap_or(now_ms)),
             spool_bytes: spool.used_bytes,
-            link: links.into_iter().next().map(|link| link.state.to_string()).unwrap_or_default(),
+            link: link_state,
         }
     }
 }
@@ -94,8 +99,10 @@ impl DemoSnapshot {
     /// Whether the demo can end: the producers have stopped, and every metric has arrived or no agent has a
     /// backlog.
     pub(crate) fn is_settled(&self) -> bool {
-        let on_the_way = [&self.us, &self.dmz, &self.eu].iter().any(|agent| agent.backlog > 0);
-        self.outstanding.is_some_and(|outstanding| outstanding == 0 || !on_the_way)
+        let Some(outstanding) = self.outstanding else { return false };
+
+        let has_backlog = [&self.us, &self.dmz, &self.eu].iter().any(|agent| agent.backlog > 0);
+        outstanding == 0 || !has_backlog
     }
 }
 
@@ -115,7 +122,7 @@ impl Poller {
     /// Polls every component once, in data flow order, so that a metric that has left one component is counted in a
     /// later one.
     async fn poll(&self) -> Result<DemoSnapshot> {
-        let produced = self.produced.is_cancelled();
+        let producers_have_stopped = self.produced.is_cancelled();
         Ok(DemoSnapshot {
             accepted: self.accepted.counts().metrics,
             us: poll_node(self.ports.us.http.address).await?,
@@ -125,53 +132,58 @@ impl Poller {
             at: Instant::now(),
             link_bytes: self.link.carried_bytes(),
             graphite: self.arrived.counts(),
-            outstanding: produced.then(|| self.outstanding()),
+            outstanding: if producers_have_stopped { Some(self.outstanding()) } else { None },
         })
     }
 
     /// Returns how many metrics have not reached Graphite yet. Comparing the totals gives a cheap lower bound. Only if
     /// that is zero are the ledgers compared in full, which is slow and locks them.
     fn outstanding(&self) -> u64 {
-        match self.accepted.counts().metrics.saturating_sub(self.arrived.counts().metrics) {
-            0 => self.accepted.missing_in(&self.arrived),
-            at_least => at_least,
+        let lower_bound = self.accepted.counts().metrics.saturating_sub(self.arrived.counts().metrics);
+        if lower_bound > 0 {
+            return lower_bound;
         }
+        self.accepted.missing_in(&self.arrived)
     }
 
     /// Waits until every node responds and every link is up.
     pub(super) async fn first_poll(&self) -> Result<DemoSnapshot> {
-        let since = Instant::now();
+        let started_at = Instant::now();
         loop {
-            match self.poll().await {
-                Ok(seen) if seen.is_up() => return Ok(seen),
-                seen => ensure!(since.elapsed() < START_MAX, "the mesh did not start in time: {seen:?}"),
+            let result = self.poll().await;
+            if result.as_ref().is_ok_and(DemoSnapshot::is_up) {
+                return result;
             }
+
+            ensure!(started_at.elapsed() < START_MAX, "the mesh did not start in time: {result:?}");
             sleep(START_EVERY).await;
         }
     }
 
-    /// Polls at a fixed interval and publishes each snapshot through `show`. Returns only on error.
-    pub(super) async fn keep_polling(&self, show: watch::Sender<DemoSnapshot>) -> Result<()> {
-        let mut tick = interval(POLL_EVERY);
-        tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    /// Polls at a fixed interval and publishes the snapshots. Returns only on error.
+    pub(super) async fn keep_polling(&self, snapshots: watch::Sender<DemoSnapshot>) -> Result<()> {
+        let mut ticker = interval(POLL_EVERY);
+        ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
+
         loop {
-            tick.tick().await;
-            show.send_replace(self.poll().await?);
+            ticker.tick().await;
+            snapshots.send_replace(self.poll().await?);
         }
     }
 }
 
 /// Summarizes the status of a node that has at most one outbound link.
-async fn poll_node(http: SocketAddr) -> Result<NodeSnapshot> {
-    Ok(status(http).await?.into())
+async fn poll_node(address: SocketAddr) -> Result<NodeSnapshot> {
+    Ok(status(address).await?.into())
 }
 
 /// Queries `/status.json`, as a monitoring tool would.
-pub(super) async fn status(http: SocketAddr) -> Result<Status> {
-    let url = format!("http://{http}/status.json").parse()?;
-    let page = http::get(&url, TIMEOUT, &TlsOnce::default()).await;
-    let page = page.with_context(|| format!("no response from {http}"))?;
-    serde_json::from_str(&page).with_context(|| format!("invalid response from {http}: {page}"))
+pub(super) async fn status(address: SocketAddr) -> Result<Status> {
+    let url = format!("http://{address}/status.json").parse()?;
+    let body = http::get(&url, TIMEOUT, &TlsOnce::default())
+        .await
+        .with_context(|| format!("no response from {address}"))?;
+    serde_json::from_str(&body).with_context(|| format!("invalid response from {address}: {body}"))
 }
 
 #[cfg(test)]
@@ -184,11 +196,14 @@ mod tests {
         let check = |links: &str, backlogs: &str, expected: (u64, u64, &str)| {
             let spool = format!(r#"{{"accepted":{{"lines":9}},"used_bytes":8,"links":{backlogs}}}"#);
             let status = format!(r#"{{"now_ms":1000,"links":{links},"spool":{spool}}}"#);
+
             let (backlog, oldest_ms, link) = expected;
-            let (oldest, link) = (Duration::from_millis(oldest_ms), link.to_owned());
+            let oldest = Duration::from_millis(oldest_ms);
+            let link = link.to_owned();
             let expected = NodeSnapshot { accepted: 9, backlog, oldest, spool_bytes: 8, link };
             assert_eq!(NodeSnapshot::from(serde_json::from_str::<Status>(&status).unwrap()), expected);
         };
+
         check(r#"[{"state":"down"}]"#, backlogs, (7, 600, "down"));
         check("[]", backlogs, (7, 600, ""));
         check("[]", "[]", (0, 0, ""));
@@ -196,9 +211,10 @@ mod tests {
 
     fn check(outstanding: Option<u64>, [us, dmz, eu]: [u64; 3], is_settled: bool) {
         let agent = |backlog| NodeSnapshot { backlog, ..NodeSnapshot::default() };
-        let seen = DemoSnapshot::nothing(Instant::now());
-        let seen = DemoSnapshot { us: agent(us), dmz: agent(dmz), eu: agent(eu), outstanding, ..seen };
-        assert_eq!(seen.is_settled(), is_settled, "{seen:?}");
+        let snapshot = DemoSnapshot::nothing(Instant::now());
+        let snapshot =
+            DemoSnapshot { us: agent(us), dmz: agent(dmz), eu: agent(eu), outstanding, ..snapshot };
+        assert_eq!(snapshot.is_settled(), is_settled, "{snapshot:?}");
     }
 
     #[test]

@@ -44,18 +44,27 @@ pub(super) struct Producers {
 }
 
 impl Producers {
-    /// Sends one sample per second for each of `names` series in `region` until `stop`, then waits for `agent` to
-    /// acknowledge them all.
-    pub(super) async fn run(&self, region: &'static str, names: u32, agent: &AgentPorts) -> Result<()> {
-        let load = |names| LoadGenerator::new(region, names, &Clock::system());
-        let stomp = self.clone().over_stomp(agent.stomp.address, load(0..names / 2));
-        let plaintext = self.clone().in_plaintext(agent.graphite.address, load(names / 2..names));
+    /// Sends one sample per second for each of `series_count` series in `region` until `stop`, then waits for `agent`
+    /// to acknowledge them all.
+    pub(super) async fn run(
+        &self,
+        region: &'static str,
+        series_count: u32,
+        agent: &AgentPorts,
+    ) -> Result<()> {
+        let half = series_count / 2;
+        let stomp_load = LoadGenerator::new(region, 0..half, &Clock::system());
+        let plaintext_load = LoadGenerator::new(region, half..series_count, &Clock::system());
+        let stomp = self.clone().over_stomp(agent.stomp.address, stomp_load);
+        let plaintext = self.clone().in_plaintext(agent.graphite.address, plaintext_load);
+
         // Each producer has its own task, so that one that catches up does not delay the other.
         let mut producers = JoinSet::new();
-        producers.spawn(stomp.map(|ended| ended.context("the demo's STOMP producer")));
-        producers.spawn(plaintext.map(|ended| ended.context("the demo's plaintext producer")));
-        while let Some(ended) = producers.join_next().await {
-            ended.context("a demo producer panicked")??;
+        producers.spawn(stomp.map(|result| result.context("the demo's STOMP producer")));
+        producers.spawn(plaintext.map(|result| result.context("the demo's plaintext producer")));
+
+        while let Some(result) = producers.join_next().await {
+            result.context("a demo producer panicked")??;
         }
         Ok(())
     }
@@ -66,29 +75,31 @@ impl Producers {
         let upstream =
             StompUpstream { endpoints, vhost: "/".to_owned(), is_agent: true, ..Default::default() };
         let mut connection = stomp::connect(&upstream, None, &StompSettings::default()).await?;
+
         let mut in_flight: HashMap<u64, Vec<u8>> = HashMap::new();
-        let mut sent = 0;
+        let mut last_receipt_id = 0;
         let mut is_sending = true;
         while is_sending || !in_flight.is_empty() {
             tokio::select! {
                 () = self.stop.cancelled(), if is_sending => is_sending = false,
                 lines = load.next(), if is_sending && in_flight.len() < WINDOW => {
                     let Some(body) = lines.strip_suffix(b"\n") else { continue };
-                    sent += 1;
-                    let receipt = sent.to_string();
+                    last_receipt_id += 1;
+                    let receipt = last_receipt_id.to_string();
                     let headers = [("receipt", &*receipt), ("persistent", "true"), ("content-type", "text/plain")];
                     connection.send(&self.queue, headers.into_iter(), &Bytes::copy_from_slice(body));
-                    in_flight.insert(sent, lines);
+                    in_flight.insert(last_receipt_id, lines);
                 }
                 incoming = connection.next() => {
-                    if let Incoming::Receipt(receipt) = incoming?
-                        && let Some(lines) = receipt.id.parse().ok().and_then(|id: u64| in_flight.remove(&id))
-                    {
+                    let Incoming::Receipt(receipt) = incoming? else { continue };
+                    let Ok(receipt_id) = receipt.id.parse::<u64>() else { continue };
+                    if let Some(lines) = in_flight.remove(&receipt_id) {
                         self.accepted.enter(&lines);
                     }
                 }
             }
         }
+
         Ok(connection.close(CLOSE_TIMEOUT).await?)
     }
 
@@ -96,19 +107,22 @@ impl Producers {
     async fn in_plaintext(self, agent: SocketAddr, mut load: LoadGenerator) -> Result<()> {
         while !self.stop.is_cancelled() {
             let mut stream = TcpStream::connect(agent).await?;
-            let mut sent = Vec::new();
-            let mut turnover = pin!(self.stop.run_until_cancelled(sleep(TURNOVER)));
-            while sent.len() < TURNOVER_BYTES {
+
+            let mut sent_lines = Vec::new();
+            let mut half_close_due = pin!(self.stop.run_until_cancelled(sleep(TURNOVER)));
+            while sent_lines.len() < TURNOVER_BYTES {
                 let lines = tokio::select! {
-                    _ = &mut turnover => break,
+                    _ = &mut half_close_due => break,
                     lines = load.next() => lines,
                 };
                 stream.write_all(&lines).await?;
-                sent.extend_from_slice(&lines);
+                sent_lines.extend_from_slice(&lines);
             }
+
             stream.shutdown().await?;
-            ensure!(stream.read(&mut [0]).await? == 0, "unexpected data from a plaintext listener");
-            self.accepted.enter(&sent);
+            let response_bytes = stream.read(&mut [0]).await?;
+            ensure!(response_bytes == 0, "unexpected data from a plaintext listener");
+            self.accepted.enter(&sent_lines);
         }
         Ok(())
     }

@@ -45,10 +45,10 @@ pub(super) struct AgentPorts {
 
 impl DemoSockets {
     pub(super) async fn find() -> io::Result<Self> {
-        let any = (Ipv4Addr::LOCALHOST, 0);
+        let any_port = (Ipv4Addr::LOCALHOST, 0);
         Ok(Self {
-            graphite: TcpListener::bind(any).await?,
-            link: TcpListener::bind(any).await?,
+            graphite: TcpListener::bind(any_port).await?,
+            link: TcpListener::bind(any_port).await?,
             nodes: NodePorts {
                 us: AgentPorts::take()?,
                 dmz: AgentPorts::take()?,
@@ -91,6 +91,7 @@ consumers:
             graphite = self.graphite.local_addr()?,
             consumer_http = consumer_http.address,
         );
+
         let mut mesh = Topology::parse(&topology).context("the demo's topology")?;
         self.lead_over_the_link(&mut mesh)?;
         Ok(mesh)
@@ -98,10 +99,10 @@ consumers:
 
     /// Points us-east at the proxy instead of eu. A topology cannot describe this proxy.
     fn lead_over_the_link(&self, mesh: &mut Mesh) -> Result<()> {
-        let near = self.link.local_addr()?;
+        let proxy_address = self.link.local_addr()?;
         for link in mesh.agents.iter_mut().flat_map(|agent| &mut agent.forward) {
             if let Upstream::Stomp(upstream) = &mut link.upstream {
-                upstream.endpoints = vec![near.into()];
+                upstream.endpoints = vec![proxy_address.into()];
             }
         }
         Ok(())
@@ -119,9 +120,12 @@ impl AgentPorts {
 
     /// Returns the topology's keys for these ports and for the spool in `dir`.
     fn keys(&self, dir: &Path) -> Result<String> {
-        let [stomp, graphite, http] = [&self.stomp, &self.graphite, &self.http].map(|port| port.address);
+        let stomp = self.stomp.address;
+        let graphite = self.graphite.address;
+        let http = self.http.address;
         // Every JSON string is also a YAML string, so this quotes any path correctly.
         let dir = serde_json::to_string(dir)?;
+
         Ok(format!(
             r#"listen: {{ stomp: "{stomp}", graphite: "{graphite}", http: "{http}" }}
     spool: {{ dir: {dir}, max_size: 1GiB }}"#
@@ -144,6 +148,7 @@ impl ReservedPort {
         let socket = Socket::new(Domain::IPV4, Type::STREAM, None)?;
         socket.set_reuse_address(true)?;
         socket.bind(&SocketAddr::from((Ipv4Addr::LOCALHOST, 0)).into())?;
+
         let address = socket.local_addr()?.as_socket().ok_or(io::ErrorKind::AddrNotAvailable)?;
         Ok(Self { address, _socket: socket })
     }
@@ -159,18 +164,21 @@ pub(super) async fn serve_each<F: Future<Output = io::Result<()>> + Send + 'stat
     loop {
         tokio::select! {
             () = stop.cancelled() => return Ok(()),
-            accepted = listener.accept() => drop(connections.spawn(serve(accepted?.0))),
+            connection = listener.accept() => {
+                let (stream, _) = connection?;
+                connections.spawn(serve(stream));
+            }
             // A broken connection needs no report. Its sender got no receipt, so it sends the lines again.
-            Some(_ended) = connections.join_next() => {}
+            Some(_result) = connections.join_next() => {}
         }
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use topology::model::Protocol;
-
     use std::collections::HashSet;
+
+    use topology::model::Protocol;
 
     use super::*;
 
@@ -179,10 +187,12 @@ mod tests {
         let reserved: Vec<ReservedPort> = (0..200).map(|_| ReservedPort::take().unwrap()).collect();
         let ports: HashSet<u16> = reserved.iter().map(|reserved| reserved.address.port()).collect();
         assert_eq!(ports.len(), reserved.len());
+
         let address = reserved[0].address;
         let listener = TcpListener::bind(address).await.unwrap();
-        let any = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
-        assert!(!ports.contains(&any.local_addr().unwrap().port()));
+        let other_listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
+        assert!(!ports.contains(&other_listener.local_addr().unwrap().port()));
+
         let client = TcpStream::connect(address).await.unwrap();
         assert_eq!(listener.accept().await.unwrap().1, client.local_addr().unwrap());
     }
@@ -191,6 +201,7 @@ mod tests {
     async fn the_topology_is_valid_for_any_spool_path() {
         let sockets = DemoSockets::find().await.unwrap();
         let mesh = sockets.mesh(Path::new("/tmp/with: \"quotes\" {and} # more")).unwrap();
+
         let agent = mesh.agent(DMZ).unwrap();
         assert_eq!(agent.listen.plain(Protocol::Stomp), Some(sockets.nodes.dmz.stomp.address));
         assert_eq!(agent.spool.dir, Path::new("/tmp/with: \"quotes\" {and} # more/dmz-web"));
@@ -204,11 +215,14 @@ mod tests {
     async fn only_the_us_agent_sends_over_the_link() {
         let sockets = DemoSockets::find().await.unwrap();
         let mesh = sockets.mesh(Path::new("/tmp/demo")).unwrap();
-        let Upstream::Stomp(over) = &mesh.agent(US).unwrap().forward[0].upstream else { panic!() };
-        assert_eq!(over.endpoints[0].to_string(), sockets.link.local_addr().unwrap().to_string());
-        let collects = &mesh.agent(EU).unwrap().collect[0].upstream.endpoints[0];
-        assert_eq!(collects.to_string(), sockets.nodes.dmz.stomp.address.to_string());
-        let drains = &mesh.consumer(CONSUMER).unwrap().broker.endpoints[0];
-        assert_eq!(drains.to_string(), sockets.nodes.eu.stomp.address.to_string());
+
+        let Upstream::Stomp(upstream) = &mesh.agent(US).unwrap().forward[0].upstream else { panic!() };
+        assert_eq!(upstream.endpoints[0].to_string(), sockets.link.local_addr().unwrap().to_string());
+
+        let collect_endpoint = &mesh.agent(EU).unwrap().collect[0].upstream.endpoints[0];
+        assert_eq!(collect_endpoint.to_string(), sockets.nodes.dmz.stomp.address.to_string());
+
+        let consumer_endpoint = &mesh.consumer(CONSUMER).unwrap().broker.endpoints[0];
+        assert_eq!(consumer_endpoint.to_string(), sockets.nodes.eu.stomp.address.to_string());
     }
 }

@@ -40,11 +40,11 @@ pub(crate) struct Controls {
     pub(crate) accepted: Ledger,
 }
 
-/// Starts the mesh with `rate` metrics per second, runs `play`, and shuts the mesh down gracefully. Returns whether
+/// Starts the mesh with `rate` metrics per second, runs `script`, and shuts the mesh down gracefully. Returns whether
 /// every metric arrived.
 pub(crate) async fn run(
     rate: u32,
-    play: impl AsyncFnOnce(&mut Controls) -> Result<()>,
+    script: impl AsyncFnOnce(&mut Controls) -> Result<()>,
 ) -> Result<DemoVerdict> {
     let dir = tempfile::Builder::new().prefix("packetboat-demo-").tempdir();
     let dir = dir.context("cannot create a directory for the demo spools; set TMPDIR to another location")?;
@@ -57,63 +57,71 @@ pub(crate) async fn run(
         arrived: Ledger::default(),
         produced: CancellationToken::new(),
     };
+
     // The groups are listed in shutdown order: each node stops before the node that it connects to.
-    let mut stages: [TaskGroup; 4] = Default::default();
-    let [dialling, eu, dmz, rest] = &mut stages;
-    let far_end = poller.ports.eu.stomp.address;
-    rest.try_start("the demo's Graphite", |stop| {
+    let mut groups: [TaskGroup; 4] = Default::default();
+    let [eu_clients, eu, dmz, mocks] = &mut groups;
+
+    let eu_address = poller.ports.eu.stomp.address;
+    mocks.try_start("the demo's Graphite", |stop| {
         graphite::serve(sockets.graphite, poller.arrived.clone(), stop)
     });
-    rest.try_start("the demo's link", |stop| poller.link.clone().serve(sockets.link, far_end, stop));
-    start(dialling, US, Setup::of_agent(&mesh, US)?);
+    mocks.try_start("the demo's link", |stop| poller.link.clone().serve(sockets.link, eu_address, stop));
+
+    start(eu_clients, US, Setup::of_agent(&mesh, US)?);
     start(eu, EU, Setup::of_agent(&mesh, EU)?);
     start(dmz, DMZ, Setup::of_agent(&mesh, DMZ)?);
-    start(dialling, CONSUMER, Setup::of_consumer(&mesh, CONSUMER, dir.path().join(CONSUMER))?);
+    start(eu_clients, CONSUMER, Setup::of_consumer(&mesh, CONSUMER, dir.path().join(CONSUMER))?);
+
     tokio::select! {
-        error = task_group::first_end(&mut stages) => return Err(error),
-        performed = perform(rate, mesh.queue, &poller, play) => performed?,
+        error = task_group::first_end(&mut groups) => return Err(error),
+        result = perform(rate, mesh.queue, &poller, script) => result?,
     }
-    for stage in stages {
-        stage.finish().await?;
+
+    for group in groups {
+        group.finish().await?;
     }
     Ok(DemoVerdict::of(&poller.accepted, &poller.arrived))
 }
 
-fn start(stage: &mut TaskGroup, name: &str, mut setup: Setup) {
+fn start(group: &mut TaskGroup, name: &str, mut setup: Setup) {
     setup.expects_new_series = true;
-    stage.try_start(name, |stop| node::run(setup, Clock::system(), Reloads::never(), stop));
+    group.try_start(name, |stop| node::run(setup, Clock::system(), Reloads::never(), stop));
 }
 
-/// Runs the producers and the poller until `play` returns.
+/// Runs the producers and the poller until `script` returns.
 async fn perform(
     rate: u32,
     queue: String,
     poller: &Poller,
-    play: impl AsyncFnOnce(&mut Controls) -> Result<()>,
+    script: impl AsyncFnOnce(&mut Controls) -> Result<()>,
 ) -> Result<()> {
-    let Poller { ports, link, accepted, produced, .. } = poller;
+    let Poller { ports, link, accepted, produced: producers_stopped, .. } = poller;
     let producers = Producers { queue, accepted: accepted.clone(), stop: CancellationToken::new() };
-    let (show, seen) = watch::channel(poller.first_poll().await?);
+    let (snapshot_sender, snapshots) = watch::channel(poller.first_poll().await?);
     let mut controls = Controls {
         link: link.clone(),
-        seen,
+        seen: snapshots,
         enough: producers.stop.clone(),
         http: ports.us.http.address,
         #[cfg(test)]
         accepted: accepted.clone(),
     };
-    let producing = async {
-        let in_dmz = rate / DMZ_PART;
+
+    let produce = async {
+        let dmz_rate = rate / DMZ_PART;
+        let us_rate = rate - dmz_rate;
         tokio::try_join!(
-            producers.run("us", rate - in_dmz, &ports.us),
-            producers.run("dmz", in_dmz, &ports.dmz)
+            producers.run("us", us_rate, &ports.us),
+            producers.run("dmz", dmz_rate, &ports.dmz)
         )?;
-        produced.cancel();
+        producers_stopped.cancel();
         Ok(())
     };
-    let all_the_time = async { tokio::try_join!(producing, poller.keep_polling(show)) };
+    let background = async { tokio::try_join!(produce, poller.keep_polling(snapshot_sender)) };
+
     tokio::select! {
-        played = play(&mut controls) => played,
-        ended = all_the_time => ended.map(|_| ()),
+        result = script(&mut controls) => result,
+        result = background => result.map(|_| ()),
     }
 }

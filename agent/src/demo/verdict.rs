@@ -33,15 +33,18 @@ impl DemoVerdict {
 
 impl fmt::Display for DemoVerdict {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { accepted, arrived, missing, twice } = self;
-        let word = match (self.is_good(), missing) {
-            (true, _) => "nothing lost",
-            (false, 0) => "inconclusive",
-            (false, _) => "LOST",
+        let Self { accepted, arrived, missing, twice: duplicates } = self;
+        let summary = if self.is_good() {
+            "nothing lost"
+        } else if *missing == 0 {
+            "inconclusive"
+        } else {
+            "LOST"
         };
+
         write!(
             f,
-            "{word}: {accepted} metrics accepted, {arrived} in Graphite, {missing} missing, {twice} duplicates"
+            "{summary}: {accepted} metrics accepted, {arrived} in Graphite, {missing} missing, {duplicates} duplicates"
         )
     }
 }
@@ -51,19 +54,23 @@ mod tests {
     use super::*;
 
     fn check(accepted: &[u8], arrived: &[u8], is_good: bool, expected: &str) {
-        let (sent, came) = (Ledger::default(), Ledger::default());
-        sent.enter(accepted);
-        came.enter(arrived);
-        let verdict = DemoVerdict::of(&sent, &came);
-        assert_eq!((verdict.is_good(), verdict.to_string().as_str()), (is_good, expected));
+        let sender = Ledger::default();
+        let receiver = Ledger::default();
+        sender.enter(accepted);
+        receiver.enter(arrived);
+
+        let outcome = DemoVerdict::of(&sender, &receiver);
+        assert_eq!((outcome.is_good(), outcome.to_string().as_str()), (is_good, expected));
     }
 
     #[test]
     fn one_missing_metric_is_a_loss_and_duplicates_are_not() {
         let two = b"a 1 1\na 1 2\n";
         check(two, two, true, "nothing lost: 2 metrics accepted, 2 in Graphite, 0 missing, 0 duplicates");
+
         let twice = b"a 1 1\na 1 2\na 1 2\nb 1 1\n";
         check(two, twice, true, "nothing lost: 2 metrics accepted, 3 in Graphite, 0 missing, 1 duplicates");
+
         let other = b"a 1 1\nb 1 2\n";
         check(two, other, false, "LOST: 2 metrics accepted, 2 in Graphite, 1 missing, 0 duplicates");
         check(b"", b"", false, "inconclusive: 0 metrics accepted, 0 in Graphite, 0 missing, 0 duplicates");

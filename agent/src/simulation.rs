@@ -27,6 +27,7 @@ use std::fmt;
 use std::time::Duration;
 
 use forwarder::{LinkState, Wall};
+use tempfile::TempDir;
 use tokio::time::{Instant, sleep};
 use tracing::subscriber::DefaultGuard;
 use tracing_subscriber::fmt::format::Writer;
@@ -46,6 +47,10 @@ const LINE_BYTES: usize = 64;
 /// Occasionally an acknowledgement arrives just when a proxy or a timeout would close the connection. Its lines must be
 /// resent, and in a short run they exceed 5%.
 const REPEATED_MAX: usize = 8192;
+/// A link may be reported as down once Graphite has been unresponsive for this long.
+const UNRESPONSIVE_TIMEOUT: Duration = Duration::from_secs(26);
+/// How long a link may still be down after a fault.
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(180);
 
 /// One run of a scenario.
 struct Run<'a> {
@@ -81,45 +86,65 @@ fn in_virtual_time<T>(seed: u64, simulation: impl Future<Output = T>) -> T {
         tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
     // Seed the reconnect jitter.
     fastrand::seed(seed);
+
     tokio::task::LocalSet::new().block_on(&runtime, async {
         let _log = std::env::var_os("PACKETBOAT_SEED").map(|_| log_in_virtual_time());
         simulation.await
     })
 }
 
+/// Returns the value of the environment variable `name`, which must be a number if it is set.
+fn number_from_env(name: &str) -> Option<u64> {
+    let value = std::env::var(name).ok()?;
+    Some(value.parse().unwrap())
+}
+
 /// The seeds for one of the smaller simulations, which gets a twentieth of `PACKETBOAT_SEEDS`.
 fn some_seeds() -> std::ops::Range<u64> {
-    let number = |name| std::env::var(name).ok().map(|it| it.parse::<u64>().unwrap());
-    let count = number("PACKETBOAT_SEEDS").map_or(crate::cases::scaled(60).into(), |all| all / 20);
-    number("PACKETBOAT_SEED").map_or(0..count, |seed| seed..seed + 1)
+    let count = match number_from_env("PACKETBOAT_SEEDS") {
+        Some(total) => total / 20,
+        None => crate::cases::scaled(60).into(),
+    };
+    match number_from_env("PACKETBOAT_SEED") {
+        Some(seed) => seed..seed + 1,
+        None => 0..count,
+    }
+}
+
+/// Creates a directory for spools, if possible on tmpfs, where an fsync is free.
+fn create_spool_dir() -> TempDir {
+    tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).unwrap()
 }
 
 /// Runs `scenario`, and panics if an assertion fails.
 fn simulate(scenario: &Scenario) -> Outcome {
     in_virtual_time(scenario.seed, async {
-        let world = World::start(scenario);
-        let mesh = Mesh::start(scenario, &world);
-        let began = Instant::now();
+        let network = World::start(scenario);
+        let mesh = Mesh::start(scenario, &network);
+        let started_at = Instant::now();
         let mut run = Run {
             scenario,
-            world,
+            world: network,
             mesh,
             accepted: 0,
             accepted_by: Vec::new(),
             healed_at: None,
-            calm_at: began + SECOND * 5,
-            began,
+            calm_at: started_at + SECOND * 5,
+            began: started_at,
         };
+
         for episode in &scenario.episodes {
             run.play(episode).await;
         }
+
         run.check_lines().await;
-        let repeated = if scenario.has_faults() { 0 } else { run.world.ledger(Ledger::beyond_allowance) };
-        assert!(repeated <= REPEATED_MAX, "{repeated} lines beyond 1.05 copies");
+        let excess_lines = if scenario.has_faults() { 0 } else { run.world.ledger(Ledger::beyond_allowance) };
+        assert!(excess_lines <= REPEATED_MAX, "{excess_lines} lines beyond 1.05 copies");
+
         Outcome {
             lasted: run.began.elapsed(),
-            lines_read: run.world.ledger(|it| it.read),
-            is_wasteful: repeated > 0,
+            lines_read: run.world.ledger(|ledger| ledger.read),
+            is_wasteful: excess_lines > 0,
             dials: run.world.dials(),
             has_shrunk: run.mesh.has_shrunk().await,
         }
@@ -127,47 +152,69 @@ fn simulate(scenario: &Scenario) -> Outcome {
 }
 
 fn log_in_virtual_time() -> DefaultGuard {
-    struct Since(Instant);
-    impl FormatTime for Since {
-        fn format_time(&self, into: &mut Writer<'_>) -> fmt::Result {
-            write!(into, "{:9.3}", self.0.elapsed().as_secs_f64())
+    struct ElapsedTimeFormat(Instant);
+
+    impl FormatTime for ElapsedTimeFormat {
+        fn format_time(&self, writer: &mut Writer<'_>) -> fmt::Result {
+            write!(writer, "{:9.3}", self.0.elapsed().as_secs_f64())
         }
     }
-    let log =
-        tracing_subscriber::fmt().with_test_writer().with_ansi(false).with_max_level(tracing::Level::DEBUG);
-    tracing::subscriber::set_default(log.with_timer(Since(Instant::now())).finish())
+
+    let subscriber = tracing_subscriber::fmt()
+        .with_test_writer()
+        .with_ansi(false)
+        .with_max_level(tracing::Level::DEBUG)
+        .with_timer(ElapsedTimeFormat(Instant::now()))
+        .finish();
+    tracing::subscriber::set_default(subscriber)
 }
 
 impl Run<'_> {
     async fn play(&mut self, episode: &Episode) {
-        let began = Instant::now();
+        let started_at = Instant::now();
         for fault in &episode.faults {
-            self.world.plan(began + fault.at, *fault);
-            self.healed_at = self.healed_at.max(Some(began + fault.at + fault.lasts));
+            let fault_start = started_at + fault.at;
+            self.world.plan(fault_start, *fault);
+
+            let fault_end = fault_start + fault.lasts;
+            if self.healed_at.is_none_or(|latest_end| latest_end < fault_end) {
+                self.healed_at = Some(fault_end);
+            }
         }
+
         self.accept(episode.backlog, episode).await;
         for _ in 0..episode.seconds {
             self.accept(episode.lines_a_second, episode).await;
             self.second().await;
         }
-        while self.healed_at.is_some_and(|at| Instant::now() < at) {
+
+        while self.healed_at.is_some_and(|end| Instant::now() < end) {
             self.second().await;
         }
-        self.check_progress(!episode.faults.is_empty() || self.scenario.has_timeouts()).await;
-        let limit = Instant::now() + MINUTE * 30;
+        let follows_fault = !episode.faults.is_empty() || self.scenario.has_timeouts();
+        self.check_progress(follows_fault).await;
+
+        let deadline = Instant::now() + MINUTE * 30;
         while self.mesh.waiting().await > 0 {
-            assert!(Instant::now() < limit, "{} lines get no receipt", self.mesh.waiting().await);
+            assert!(Instant::now() < deadline, "{} lines get no receipt", self.mesh.waiting().await);
             self.second().await;
         }
-        self.mesh.idle(episode.idle).await;
+
         if !episode.idle.is_zero() {
-            // The clock moves only with a tick.
-            for _ in 0..LATE_AFTER.as_secs() / 2 {
-                self.second().await;
-            }
-            let behind = self.mesh.complete_until().map(|until| self.mesh.now().since(until));
-            assert!(behind.is_some_and(|behind| behind < LATE_AFTER), "the watermark is {behind:?} behind");
+            self.mesh.idle(episode.idle).await;
+            self.check_idle_watermark().await;
         }
+    }
+
+    /// Checks that the watermark keeps up without traffic.
+    async fn check_idle_watermark(&mut self) {
+        // The clock moves only with a tick.
+        for _ in 0..LATE_AFTER.as_secs() / 2 {
+            self.second().await;
+        }
+
+        let lag = self.mesh.complete_until().map(|watermark| self.mesh.now().since(watermark));
+        assert!(lag.is_some_and(|lag| lag < LATE_AFTER), "the watermark is {lag:?} behind");
     }
 
     async fn accept(&mut self, lines: usize, episode: &Episode) {
@@ -176,57 +223,80 @@ impl Run<'_> {
         self.accepted_by.push((self.mesh.now(), self.accepted));
     }
 
+    /// Checks that Graphite has read every line that was accepted before the watermark (I30).
     fn check_complete(&self) {
-        let Some(until) = self.mesh.complete_until().filter(|_| !self.scenario.may_drop()) else { return };
-        let due = self.accepted_by.iter().rfind(|(time, _)| *time < until).map_or(0, |(_, lines)| *lines);
-        let read = self.world.ledger(|it| it.first_unread);
+        let Some(watermark) = self.mesh.complete_until() else { return };
         // With `confirm: kernel`, a batch is confirmed before Graphite reads it.
+        if self.scenario.may_drop() || self.scenario.has_kernel_confirmation() {
+            return;
+        }
+
+        let due_lines =
+            self.accepted_by.iter().rfind(|(time, _)| *time < watermark).map_or(0, |(_, lines)| *lines);
+        let first_unread = self.world.ledger(|ledger| ledger.first_unread);
         assert!(
-            read >= due || self.scenario.keys == "confirm: kernel",
-            "line {read} is missing, and complete until {until:?}"
+            first_unread >= due_lines,
+            "line {first_unread} is missing, and complete until {watermark:?}"
         );
     }
 
     /// Lets a second pass, and checks the state of the links.
     async fn second(&mut self) {
-        let read = self.world.ledger(|it| it.read);
+        let lines_read_before = self.world.ledger(|ledger| ledger.read);
         sleep(SECOND).await;
         self.mesh.tick().await;
+
         self.check_complete();
-        tracing::debug!(read = ?self.world.ledger(|it| (it.distinct, it.read)), self.accepted, dials = self.world.dials());
-        if self.healed_at.is_some_and(|at| Instant::now() <= at + SECOND)
-            || self.world.is_mute_for(SECOND * 26)
-        {
-            self.calm_at = Instant::now() + MINUTE * 3;
+        tracing::debug!(
+            read = ?self.world.ledger(|ledger| (ledger.distinct, ledger.read)),
+            accepted = self.accepted,
+            dials = self.world.dials()
+        );
+
+        let now = Instant::now();
+        let has_pending_fault = self.healed_at.is_some_and(|end| now <= end + SECOND);
+        if has_pending_fault || self.world.is_mute_for(UNRESPONSIVE_TIMEOUT) {
+            self.calm_at = now + RECOVERY_TIMEOUT;
         }
-        let is_calm = Instant::now() >= self.calm_at
-            && (self.healed_at.is_none() || self.world.ledger(|it| it.read) > read);
-        for watch in self.mesh.watches().iter().filter(|_| is_calm) {
-            let status = watch.status();
-            assert_eq!(status.state, LinkState::Up, "after {:?}: {status:?}", self.began.elapsed());
+
+        let is_fault_free = self.healed_at.is_none();
+        let has_progressed = self.world.ledger(|ledger| ledger.read) > lines_read_before;
+        if now >= self.calm_at && (is_fault_free || has_progressed) {
+            for watch in self.mesh.watches() {
+                let status = watch.status();
+                assert_eq!(status.state, LinkState::Up, "after {:?}: {status:?}", self.began.elapsed());
+            }
         }
     }
 
     /// The lines that Graphite has not read, and that no limit has dropped.
     async fn unread(&self) -> usize {
-        let dropped = if self.scenario.may_drop() { self.mesh.dropped().await } else { 0 };
-        self.accepted.saturating_sub(self.world.ledger(|it| it.distinct) + dropped)
+        let dropped_lines = if self.scenario.may_drop() { self.mesh.dropped().await } else { 0 };
+        let delivered_lines = self.world.ledger(|ledger| ledger.distinct);
+        self.accepted.saturating_sub(delivered_lines + dropped_lines)
     }
 
+    /// Checks that the backlog drains at 80% or more of the bottleneck rate.
     async fn check_progress(&mut self, follows_fault: bool) {
-        let (backlog, began) = (self.unread().await, Instant::now());
+        let backlog = self.unread().await;
+        let started_at = Instant::now();
+
         // A link needs a few round trips to start. After a fault it may still be in reconnect backoff.
-        let start = self.scenario.pause * 2 + if follows_fault { MINUTE * 2 } else { SECOND * 10 };
+        let connect_time = if follows_fault { MINUTE * 2 } else { SECOND * 10 };
+        let startup_time = self.scenario.pause * 2 + connect_time;
         // A batch suspected of causing the failure has a longer retry backoff.
-        let resting = if follows_fault { backlog / 20 } else { 0 };
-        while self.unread().await > resting {
-            let unread = self.unread().await;
-            let repeated = self.world.ledger(|it| it.read - it.distinct).min(REPEATED_MAX);
-            let ideal = Duration::from_secs_f64((backlog + repeated) as f64 / self.scenario.slowest_rate());
+        let max_lines_in_backoff = if follows_fault { backlog / 20 } else { 0 };
+
+        while self.unread().await > max_lines_in_backoff {
+            let unread_lines = self.unread().await;
+            let duplicates = self.world.ledger(Ledger::duplicates).min(REPEATED_MAX);
+            let ideal_time =
+                Duration::from_secs_f64((backlog + duplicates) as f64 / self.scenario.slowest_rate());
             assert!(
-                began.elapsed() <= start + ideal * 5 / 4,
-                "{unread} of {backlog} lines are left, ideal: {ideal:?}"
+                started_at.elapsed() <= startup_time + ideal_time * 5 / 4,
+                "{unread_lines} of {backlog} lines are left, ideal: {ideal_time:?}"
             );
+
             self.second().await;
         }
     }
@@ -234,10 +304,12 @@ impl Run<'_> {
     async fn check_lines(&self) {
         self.mesh.check_counters(self.accepted).await;
         assert_eq!(self.unread().await, 0, "lines with a receipt are lost");
+
         // `confirm: kernel` does not guarantee order across a reconnect.
-        if !self.scenario.fresh_first && !self.scenario.may_drop() && self.scenario.keys != "confirm: kernel"
-        {
-            assert_eq!(self.world.ledger(|it| it.overtaken), 0, "lines are out of order");
+        let may_reorder =
+            self.scenario.fresh_first || self.scenario.may_drop() || self.scenario.has_kernel_confirmation();
+        if !may_reorder {
+            assert_eq!(self.world.ledger(|ledger| ledger.overtaken), 0, "lines are out of order");
         }
     }
 }
@@ -254,7 +326,7 @@ impl Drop for Blamed<'_> {
 }
 
 fn check(scenario: &Scenario) -> Outcome {
-    let _blamed = Blamed(scenario);
+    let _reporter = Blamed(scenario);
     simulate(scenario)
 }
 
@@ -265,18 +337,27 @@ mod seeds {
 
     /// Runs every fourth seed. `PACKETBOAT_SEEDS` overrides their total number.
     fn run_part(part: u64) {
-        if let Ok(seed) = std::env::var("PACKETBOAT_SEED") {
-            let outcome = check(&Scenario::draw(seed.parse().unwrap()));
+        if let Some(seed) = number_from_env("PACKETBOAT_SEED") {
+            let outcome = check(&Scenario::draw(seed));
             assert!(!outcome.is_wasteful, "{outcome:?}");
             return;
         }
-        let count = std::env::var("PACKETBOAT_SEEDS")
-            .map_or(crate::cases::scaled(240).into(), |count| count.parse().unwrap());
-        let seeds = Vec::from_iter((0..count).filter(|seed| seed % PARTS == part));
-        let wasteful = Vec::from_iter(seeds.iter().filter(|&&seed| check(&Scenario::draw(seed)).is_wasteful));
+
+        let count = number_from_env("PACKETBOAT_SEEDS").unwrap_or(crate::cases::scaled(240).into());
+        let seeds: Vec<u64> = (0..count).filter(|seed| seed % PARTS == part).collect();
+
+        let mut wasteful_seeds = Vec::new();
+        for &seed in &seeds {
+            let outcome = check(&Scenario::draw(seed));
+            if outcome.is_wasteful {
+                wasteful_seeds.push(seed);
+            }
+        }
+
+        let max_wasteful_seeds = (seeds.len() / 30).max(1);
         assert!(
-            wasteful.len() <= (seeds.len() / 30).max(1),
-            "more than 1.05 copies with PACKETBOAT_SEED={wasteful:?}"
+            wasteful_seeds.len() <= max_wasteful_seeds,
+            "more than 1.05 copies with PACKETBOAT_SEED={wasteful_seeds:?}"
         );
     }
 
@@ -322,8 +403,8 @@ mod situations {
     use super::scenario::{Fault, FaultKind, Route};
     use super::*;
 
-    fn backlog(lines: usize, lines_a_batch: usize) -> Vec<Episode> {
-        vec![Episode { backlog: lines, lines_a_batch, ..Episode::default() }]
+    fn backlog(lines: usize, lines_per_batch: usize) -> Episode {
+        Episode { backlog: lines, lines_a_batch: lines_per_batch, ..Episode::default() }
     }
 
     #[test]
@@ -337,7 +418,8 @@ mod situations {
                 reads_oldest_first: true,
                 ..Scenario::default()
             };
-            let outcome = check(&Scenario { episodes: backlog(200_000, 1000), ..receiver });
+
+            let outcome = check(&Scenario { episodes: vec![backlog(200_000, 1000)], ..receiver });
             assert_eq!(outcome.lines_read, 200_000);
         }
     }
@@ -346,7 +428,8 @@ mod situations {
     #[ignore = "slow; tests/run includes it"]
     fn a_slow_reader_gets_each_line_once_and_is_never_idle() {
         for (rate, lines, seconds) in [(10_000, 200_000, 23), (200, 400_000, 2100)] {
-            let outcome = check(&Scenario { rate, episodes: backlog(lines, 1000), ..Scenario::default() });
+            let outcome =
+                check(&Scenario { rate, episodes: vec![backlog(lines, 1000)], ..Scenario::default() });
             assert!(outcome.lines_read < lines + 10 && outcome.lasted <= SECOND * seconds, "{outcome:?}");
         }
     }
@@ -375,8 +458,9 @@ mod situations {
     #[ignore = "slow; tests/run includes it"]
     fn a_graphite_that_reads_a_few_lines_per_second_gets_each_line_once() {
         for (rate, fresh_first) in [(10, true), (10, false), (20, true)] {
-            let episodes = backlog(10_000, 1000);
+            let episodes = vec![backlog(10_000, 1000)];
             let receiver = Scenario { rate, pause: SECOND / 10, ..Scenario::default() };
+
             let outcome = check(&Scenario { fresh_first, episodes, ..receiver });
             assert!(!outcome.is_wasteful, "{outcome:?}");
         }
@@ -384,9 +468,10 @@ mod situations {
 
     #[test]
     fn a_dead_endpoint_causes_no_repeats_at_another() {
-        let dead = Fault { kind: FaultKind::Kill, port: Some(1), at: Duration::ZERO, lasts: MINUTE * 10 };
-        let episodes = vec![Episode { faults: vec![dead], ..backlog(20_000, 1000).remove(0) }];
+        let fault = Fault { kind: FaultKind::Kill, port: Some(1), at: Duration::ZERO, lasts: MINUTE * 10 };
+        let episodes = vec![Episode { faults: vec![fault], ..backlog(20_000, 1000) }];
         let consumer = Scenario { route: Route::Consumer, endpoints: 2, ..Scenario::default() };
+
         let outcome = check(&Scenario { rate: 100, fresh_first: false, episodes, ..consumer });
         assert!(outcome.lines_read < 20_010, "{outcome:?}");
     }
@@ -405,25 +490,30 @@ mod situations {
 
     #[test]
     fn a_graphite_that_limits_its_connections_gets_everything() {
-        for connections_max in 2..5 {
-            let episode = Episode { seconds: 30, lines_a_second: 20, ..backlog(50_000, 100).remove(0) };
-            check(&Scenario { connections_max, episodes: vec![episode], ..Scenario::default() });
+        for max_connections in 2..5 {
+            let episode = Episode { seconds: 30, lines_a_second: 20, ..backlog(50_000, 100) };
+            check(&Scenario {
+                connections_max: max_connections,
+                episodes: vec![episode],
+                ..Scenario::default()
+            });
         }
     }
 
     #[test]
     fn a_timeout_is_no_receipt_while_graphite_serves_only_empty_connections() {
-        let blocked = Fault { kind: FaultKind::Block, port: None, at: SECOND, lasts: MINUTE * 3 };
-        let traffic = Episode { seconds: 10, lines_a_second: 2000, ..backlog(10, 100).remove(0) };
-        let episodes = vec![Episode { faults: vec![blocked], ..traffic }];
+        let fault = Fault { kind: FaultKind::Block, port: None, at: SECOND, lasts: MINUTE * 3 };
+        let traffic = Episode { seconds: 10, lines_a_second: 2000, ..backlog(10, 100) };
+        let episodes = vec![Episode { faults: vec![fault], ..traffic }];
         check(&Scenario { fin_timeout: Some(SECOND * 30), episodes, ..Scenario::default() });
     }
 
     #[test]
     fn lines_on_a_connection_that_graphite_forgets_are_sent_again_soon() {
         for fresh_first in [true, false] {
-            let forgets = Fault { kind: FaultKind::Forget, port: None, at: SECOND * 9, lasts: SECOND * 6 };
-            let episodes = vec![Episode { faults: vec![forgets], ..backlog(50_000, 100).remove(0) }];
+            let fault = Fault { kind: FaultKind::Forget, port: None, at: SECOND * 9, lasts: SECOND * 6 };
+            let episodes = vec![Episode { faults: vec![fault], ..backlog(50_000, 100) }];
+
             let outcome = check(&Scenario {
                 rate: 2000,
                 pause: SECOND * 5,
@@ -442,8 +532,9 @@ mod situations {
             for kind in [FaultKind::ProxyAlone, FaultKind::Freeze] {
                 for (lines, seconds) in [(0, 120), (50_000, 0)] {
                     let fault = Fault { kind, port: Some(port), at: Duration::ZERO, lasts: MINUTE * 5 };
-                    let traffic = Episode { seconds, lines_a_second: 200, ..backlog(lines, 100).remove(0) };
+                    let traffic = Episode { seconds, lines_a_second: 200, ..backlog(lines, 100) };
                     let episodes = vec![Episode { faults: vec![fault], ..traffic }];
+
                     check(&Scenario {
                         backends,
                         fin_timeout: Some(SECOND * 30),
@@ -463,9 +554,9 @@ mod situations {
                 let fault = |kind, at| Fault { kind, port: None, at, lasts: MINUTE };
                 let faults =
                     vec![fault(FaultKind::Cut, Duration::ZERO), fault(FaultKind::Kill, SECOND * 100)];
-                let traffic =
-                    Episode { seconds: 150, lines_a_second: 200, ..backlog(100_000, 100).remove(0) };
+                let traffic = Episode { seconds: 150, lines_a_second: 200, ..backlog(100_000, 100) };
                 let episodes = vec![Episode { faults, ..traffic }];
+
                 let outcome =
                     check(&Scenario { route, fresh_first, rate: 2000, episodes, ..Scenario::default() });
                 assert!(outcome.has_shrunk, "{route:?}: {outcome:?}");
@@ -476,8 +567,8 @@ mod situations {
     #[test]
     #[ignore = "slow; tests/run includes it"]
     fn a_frozen_graphite_does_not_stop_another() {
-        let frozen = Fault { kind: FaultKind::Freeze, port: Some(0), at: Duration::ZERO, lasts: MINUTE * 60 };
-        let episodes = vec![Episode { faults: vec![frozen], ..backlog(50_000, 100).remove(0) }];
+        let fault = Fault { kind: FaultKind::Freeze, port: Some(0), at: Duration::ZERO, lasts: MINUTE * 60 };
+        let episodes = vec![Episode { faults: vec![fault], ..backlog(50_000, 100) }];
         let scenario = Scenario { route: Route::Consumer, endpoints: 2, episodes, ..Scenario::default() };
         assert!(check(&scenario).lines_read < 53_000);
     }

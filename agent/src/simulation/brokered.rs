@@ -16,15 +16,16 @@ mod node;
 mod restarts;
 mod situations;
 
-use std::time::Duration;
-
 use fastrand::Rng;
-use tokio::time::Instant;
 
 use self::broker::Behaviour;
 use self::deployment::{CONSUMERS, Deployment, LARGE_SPOOL, NODES, SITES, SMALL_SPOOL, Settings};
-use super::scenario::{Fault, FaultKind};
+use super::scenario::FaultKind;
 use super::{SECOND, in_virtual_time, some_seeds};
+
+const MAX_GRAPHITE_OUTAGE_SECONDS: u32 = 240;
+/// A slow Graphite gets a few repeated lines as probes.
+const MAX_PROBE_DUPLICATES: usize = 10;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Event {
@@ -69,65 +70,75 @@ impl Event {
         Self::Repair,
     ];
 
-    async fn happen(self, to: &mut Deployment, rng: &mut Rng) {
-        let (node, consumer) = (rng.choice(NODES).unwrap(), rng.choice(CONSUMERS).unwrap());
+    fn is_fault(self) -> bool {
+        !matches!(self, Self::Burst | Self::Repair)
+    }
+
+    fn may_lose_queued_messages(self) -> bool {
+        matches!(self, Self::Purge | Self::Expiry | Self::BrokerWipe)
+    }
+
+    fn may_cause_replay(self) -> bool {
+        matches!(self, Self::Kill | Self::GraphiteKill | Self::GraphiteOutage)
+    }
+
+    /// A consumer cannot see a restart while it is stopped, and forgets its deliveries with its directory.
+    fn may_hide_graphite_restart(self) -> bool {
+        matches!(self, Self::Stop | Self::StopConsumers | Self::ReplaceConsumer)
+    }
+
+    async fn happen(self, mesh: &mut Deployment, rng: &mut Rng) {
+        let node = rng.choice(NODES).unwrap();
+        let consumer = rng.choice(CONSUMERS).unwrap();
         tracing::info!(event = ?self, node, consumer);
+
         match self {
-            Self::Purge => to.broker().purge(),
-            Self::Expiry => to.broker().behaviour.ttl = Some(SECOND * rng.u32(1..20)),
+            Self::Purge => mesh.broker().purge(),
+            Self::Expiry => mesh.broker().behaviour.ttl = Some(SECOND * rng.u32(1..20)),
             Self::BrokerRestart | Self::BrokerWipe => {
-                NODES.iter().for_each(|node| to.broker().cut(node));
+                for node in NODES {
+                    mesh.broker().cut(node);
+                }
                 if self == Self::BrokerWipe {
-                    to.broker().purge();
+                    mesh.broker().purge();
                 }
             }
-            Self::LostReplies => to.broker().behaviour.lost_replies_percent = 20,
-            Self::Outage => to.broker().cut(node),
-            Self::Burst => to.accept(rng.usize(..SITES.len()), rng.usize(..40_000)).await,
-            Self::Kill => to.kill(node).await,
-            Self::Stop => to.stop(node).await,
+            Self::LostReplies => mesh.broker().behaviour.lost_replies_percent = 20,
+            Self::Outage => mesh.broker().cut(node),
+            Self::Burst => mesh.accept(rng.usize(..SITES.len()), rng.usize(..40_000)).await,
+            Self::Kill => mesh.kill(node).await,
+            Self::Stop => mesh.stop(node).await,
             Self::StopConsumers => {
                 for consumer in CONSUMERS {
-                    to.stop(consumer).await;
+                    mesh.stop(consumer).await;
                 }
             }
             Self::ReplaceConsumer => {
-                to.kill(consumer).await;
-                to.wipe(consumer);
+                mesh.kill(consumer).await;
+                mesh.wipe(consumer);
             }
-            Self::Reload => to.reload(node).await,
-            Self::GraphiteFreeze | Self::GraphiteKill => {
-                let kind = if self == Self::GraphiteKill { FaultKind::Kill } else { FaultKind::Freeze };
-                to.graphite.plan(
-                    Instant::now(),
-                    Fault { kind, port: None, at: Duration::ZERO, lasts: SECOND * rng.u32(1..60) },
-                );
-            }
+            Self::Reload => mesh.reload(node).await,
+            Self::GraphiteFreeze => mesh.graphite.inject_fault(FaultKind::Freeze, SECOND * rng.u32(1..60)),
+            Self::GraphiteKill => mesh.graphite.inject_fault(FaultKind::Kill, SECOND * rng.u32(1..60)),
             Self::GraphiteOutage => {
-                let outage = Fault {
-                    kind: FaultKind::Kill,
-                    port: None,
-                    at: Duration::ZERO,
-                    lasts: SECOND * rng.u32(60..240),
-                };
-                to.graphite.plan(Instant::now(), outage);
+                let downtime = SECOND * rng.u32(60..MAX_GRAPHITE_OUTAGE_SECONDS);
+                mesh.graphite.inject_fault(FaultKind::Kill, downtime);
             }
-            Self::Drain => to.set_draining(rng.choice(SITES).unwrap(), true),
+            Self::Drain => mesh.set_draining(rng.choice(SITES).unwrap(), true),
             Self::Repair => {
                 for site in SITES {
-                    to.set_draining(site, false);
+                    mesh.set_draining(site, false);
                 }
-                to.broker().restore();
-                to.broker().behaviour = to.settings.broker.clone();
-                to.start_nodes();
+                mesh.broker().restore();
+                mesh.broker().behaviour = mesh.settings.broker.clone();
+                mesh.start_nodes();
             }
         }
     }
 }
 
-async fn run_seed(seed: u64, has_acks: bool) {
-    let rng = &mut Rng::with_seed(seed);
-    let settings = Settings {
+fn random_settings(rng: &mut Rng, has_acks: bool) -> Settings {
+    Settings {
         has_acks,
         consumers_meet: !has_acks,
         keys: rng.choice(["", "encoding: zstd", "hold: { for: 10m }", "fresh_first: false"]).unwrap(),
@@ -140,69 +151,87 @@ async fn run_seed(seed: u64, has_acks: bool) {
             reorders: rng.bool(),
             ..Behaviour::default()
         },
-    };
-    let events = Vec::from_iter((0..rng.usize(..12)).map(|_| rng.choice(Event::ALL).unwrap()));
-    eprintln!("PACKETBOAT_SEED={seed}: {settings:?} {events:?}");
-    let mut mesh = Deployment::start(settings.clone());
-    mesh.run(rng.u32(..40)).await;
-    let mut is_observed = true;
-    // A fault may duplicate what has not been acknowledged at that time, but nothing else.
-    let mut duplicates_max = 0;
+    }
+}
+
+/// Applies `events` at random intervals, and then ends the faults. Returns how many lines this may have duplicated.
+async fn apply_events(mesh: &mut Deployment, events: &[Event], rng: &mut Rng) -> usize {
+    let mut max_duplicates = 0;
     for event in events.iter().chain([&Event::Repair]) {
-        let unacknowledged: i64 = mesh.links().await.iter().map(|link| link.unacknowledged.lines).sum();
-        duplicates_max += mesh.unread() + usize::try_from(unacknowledged).unwrap() + 20 * settings.site_rate;
-        let before = mesh.unread();
-        event.happen(&mut mesh, rng).await;
-        duplicates_max += mesh.unread().saturating_sub(before);
-        // A consumer cannot see a restart while it is stopped, and forgets its deliveries with its directory.
-        is_observed &= !matches!(event, Event::Stop | Event::StopConsumers | Event::ReplaceConsumer);
+        // A fault may duplicate what has not been acknowledged at that time, but nothing else.
+        let unacknowledged_lines: i64 = mesh.links().await.iter().map(|link| link.unacknowledged.lines).sum();
+        let unread_before = mesh.unread();
+        max_duplicates +=
+            unread_before + usize::try_from(unacknowledged_lines).unwrap() + 20 * mesh.settings.site_rate;
+
+        event.happen(mesh, rng).await;
+        max_duplicates += mesh.unread().saturating_sub(unread_before);
+
         mesh.run(rng.u32(..90) >> rng.u8(..4)).await;
     }
-    let outage = if events.contains(&Event::GraphiteOutage) { 240 } else { 0 };
-    let allowed = 300 + outage + 2 * u32::try_from(mesh.unread()).unwrap() / settings.graphite_rate;
-    let replay_time = 2 * u32::try_from(mesh.accepted()).unwrap() / settings.graphite_rate;
-    mesh.catch_up(allowed + replay_time).await;
+    max_duplicates
+}
 
-    let is_replayed = mesh.finish_replays(900 + replay_time).await;
-    if is_replayed && is_observed && !mesh.has_overflowed() {
+async fn run_seed(seed: u64, has_acks: bool) {
+    let rng = &mut Rng::with_seed(seed);
+    let settings = random_settings(rng, has_acks);
+    let event_count = rng.usize(..12);
+    let events: Vec<Event> = (0..event_count).map(|_| rng.choice(Event::ALL).unwrap()).collect();
+    eprintln!("PACKETBOAT_SEED={seed}: {settings:?} {events:?}");
+
+    let mut mesh = Deployment::start(settings.clone());
+    mesh.run(rng.u32(..40)).await;
+    let mut max_fault_duplicates = apply_events(&mut mesh, &events, rng).await;
+
+    // The watermarks recover in a time that follows from the backlog (I30).
+    let outage_seconds =
+        if events.contains(&Event::GraphiteOutage) { MAX_GRAPHITE_OUTAGE_SECONDS } else { 0 };
+    let drain_seconds = 2 * u32::try_from(mesh.unread()).unwrap() / settings.graphite_rate;
+    let replay_seconds = 2 * u32::try_from(mesh.accepted()).unwrap() / settings.graphite_rate;
+    let recovery_seconds = 300 + outage_seconds + drain_seconds;
+    mesh.catch_up(recovery_seconds + replay_seconds).await;
+
+    // Replays restore what Graphite has lost with its cache (I32).
+    let is_replayed = mesh.finish_replays(900 + replay_seconds).await;
+    let may_have_missed_restart = events.iter().any(|event| event.may_hide_graphite_restart());
+    if is_replayed && !may_have_missed_restart && !mesh.has_overflowed() {
         assert_eq!(mesh.lost_in_graphite(), 0, "{:?}", mesh.restarts());
     }
     if has_acks {
-        let causes_replay =
-            |event: &&Event| matches!(event, Event::Kill | Event::GraphiteKill | Event::GraphiteOutage);
-        duplicates_max +=
-            mesh.accepted() * events.iter().filter(causes_replay).count().max(mesh.restarts().len());
+        let replay_causes = events.iter().filter(|event| event.may_cause_replay()).count();
+        let max_replays = replay_causes.max(mesh.restarts().len());
+        max_fault_duplicates += mesh.accepted() * max_replays;
     }
 
     if has_acks && mesh.has_overflowed() {
-        mesh.finish_after_overflow(allowed).await;
+        mesh.finish_after_overflow(recovery_seconds).await;
     } else if has_acks {
-        mesh.finish(allowed).await;
+        mesh.finish(recovery_seconds).await;
     } else {
         mesh.settings.site_rate = 0;
-        mesh.catch_up(allowed).await;
-        let can_lose = events.iter().any(|it| matches!(it, Event::Purge | Event::Expiry | Event::BrokerWipe));
-        assert!(
-            can_lose || mesh.unread() == 0 && mesh.losses().await.is_empty(),
-            "{:?}",
-            mesh.losses().await
-        );
+        mesh.catch_up(recovery_seconds).await;
+        if !events.iter().any(|event| event.may_lose_queued_messages()) {
+            assert_eq!((mesh.unread(), mesh.losses().await), (0, vec![]));
+        }
     }
-    let has_faults = events.iter().any(|it| !matches!(it, Event::Burst | Event::Repair));
-    // A slow Graphite gets a few repeated lines as probes.
-    assert!(
-        mesh.duplicates() <= 10 + duplicates_max * usize::from(has_faults),
-        "{} duplicates",
-        mesh.duplicates()
-    );
+
+    let mut max_duplicates = MAX_PROBE_DUPLICATES;
+    if events.iter().any(|event| event.is_fault()) {
+        max_duplicates += max_fault_duplicates;
+    }
+    assert!(mesh.duplicates() <= max_duplicates, "{} duplicates", mesh.duplicates());
 }
 
 #[test]
 fn seeds_with_acks() {
-    some_seeds().for_each(|seed| in_virtual_time(seed, run_seed(seed, true)));
+    for seed in some_seeds() {
+        in_virtual_time(seed, run_seed(seed, true));
+    }
 }
 
 #[test]
 fn seeds_without_acks() {
-    some_seeds().for_each(|seed| in_virtual_time(seed, run_seed(seed, false)));
+    for seed in some_seeds() {
+        in_virtual_time(seed, run_seed(seed, false));
+    }
 }

@@ -1,6 +1,7 @@
 //! Simulates the Graphite host: models its read rate and records the lines it has read.
 
 use std::collections::{BTreeSet, VecDeque};
+use std::ops::Range;
 use std::time::Duration;
 
 use tokio::time::Instant;
@@ -12,6 +13,10 @@ use super::scenario::Scenario;
 const READ_BYTES: usize = 64 * 1024;
 /// A line stays in memory for this long before it is written to disk.
 const WRITTEN_AFTER: Duration = Duration::from_secs(45);
+/// Where [`line`] puts the line number: in the name.
+const NUMBER_IN_NAME: Range<usize> = 4..11;
+/// Where [`sample`] puts the line number: at the end of the timestamp.
+const NUMBER_IN_TIMESTAMP: Range<usize> = LINE_BYTES - 8..LINE_BYTES - 1;
 
 /// A line with this number.
 pub(super) fn line(number: usize) -> String {
@@ -30,9 +35,17 @@ pub(super) fn sample(site: usize, number: usize) -> String {
 /// Like [`sample`], with a random name, so that a few thousand lines fill a small spool.
 pub(super) fn incompressible_sample(site: usize, number: usize) -> String {
     let mut line = sample(site, number);
-    let name = "sim.site0.".len()..line.find(' ').unwrap();
-    line.replace_range(name.clone(), &String::from_iter(name.map(|_| fastrand::lowercase())));
+    let name_range = "sim.site0.".len()..line.find(' ').unwrap();
+    let random_name: String = name_range.clone().map(|_| fastrand::lowercase()).collect();
+    line.replace_range(name_range, &random_name);
     line
+}
+
+fn parse_line_number(line: &[u8]) -> usize {
+    assert!(line.starts_with(b"sim.") && line.ends_with(b"\n"), "{}", line.escape_ascii());
+
+    let digits = if line.starts_with(b"sim.site") { NUMBER_IN_TIMESTAMP } else { NUMBER_IN_NAME };
+    std::str::from_utf8(&line[digits]).unwrap().parse().unwrap()
 }
 
 /// The record of all lines that were read.
@@ -54,6 +67,10 @@ pub(super) struct Ledger {
 }
 
 impl Ledger {
+    pub(super) fn duplicates(&self) -> usize {
+        self.read - self.distinct
+    }
+
     /// The lines that were read beyond 1.05 copies of each.
     pub(super) fn beyond_allowance(&self) -> usize {
         self.read.saturating_sub(self.distinct * 105 / 100)
@@ -70,73 +87,102 @@ impl Ledger {
     }
 
     fn write_cache(&mut self) {
-        let written = self.cached.partition_point(|(read_at, _)| read_at.elapsed() >= WRITTEN_AFTER);
-        self.cached.drain(..written);
+        let written_lines = self.cached.partition_point(|(read_at, _)| read_at.elapsed() >= WRITTEN_AFTER);
+        self.cached.drain(..written_lines);
     }
 
     /// Records whole `lines`.
     pub(super) fn note(&mut self, shard: usize, lines: &[u8]) {
         self.write_cache();
+        if shard >= self.highest.len() {
+            self.highest.resize(shard + 1, 0);
+        }
+
         let now = Instant::now();
-        self.highest.resize(self.highest.len().max(shard + 1), 0);
         for line in lines.chunks(LINE_BYTES) {
-            assert!(line.starts_with(b"sim.") && line.ends_with(b"\n"), "{}", line.escape_ascii());
-            let digits =
-                if line.starts_with(b"sim.site") { &line[LINE_BYTES - 8..][..7] } else { &line[4..11] };
-            let number: usize = std::str::from_utf8(digits).unwrap().parse().unwrap();
-            if number >= self.seen.len() {
-                self.seen.resize(2 * number + 1, false);
-            }
-            self.read += 1;
-            if !self.seen[number] || self.lost.remove(&number) {
+            self.record_line(shard, parse_line_number(line), now);
+        }
+
+        while self.has(self.first_unread) {
+            self.first_unread += 1;
+        }
+    }
+
+    fn record_line(&mut self, shard: usize, number: usize, now: Instant) {
+        self.read += 1;
+        if self.has(number) {
+            let was_lost = self.lost.remove(&number);
+            if was_lost {
                 self.cached.push_back((now, number));
             }
-            if !std::mem::replace(&mut self.seen[number], true) {
-                self.distinct += 1;
-                self.overtaken += usize::from(number < self.highest[shard]);
-                self.highest[shard] = self.highest[shard].max(number);
-            }
+            return;
         }
-        self.first_unread += self.seen[self.first_unread..].iter().take_while(|is_read| **is_read).count();
+
+        if number >= self.seen.len() {
+            self.seen.resize(2 * number + 1, false);
+        }
+        self.seen[number] = true;
+        self.distinct += 1;
+        self.cached.push_back((now, number));
+
+        if number < self.highest[shard] {
+            self.overtaken += 1;
+        } else {
+            self.highest[shard] = number;
+        }
     }
 }
 
 /// A cache that accepts lines at any speed and writes them out at a fixed rate. When it is full, the host stops reading
 /// for the scenario's `pause`. A short pause models a steady reader.
 pub(super) struct Cache {
-    /// `size` is in bytes, and `rate` in bytes per second.
     size: f64,
     rate: f64,
+    /// After a pause, reading resumes once this many bytes are free.
     resumes_at_room: f64,
-    /// The free space, and when it was computed.
-    room: (f64, Instant),
+    /// The free space after the last read. Negative if that read has overfilled the cache.
+    free_bytes: f64,
+    last_read_at: Instant,
 }
 
 impl Cache {
     pub(super) fn new(scenario: &Scenario) -> Self {
-        let rate = f64::from(scenario.rate) * LINE_BYTES as f64;
-        let resumes_at_room = rate * scenario.pause.as_secs_f64();
-        let size = resumes_at_room + f64::from(scenario.cache) * LINE_BYTES as f64;
-        Self { size, rate, resumes_at_room, room: (size, Instant::now()) }
+        let bytes_per_second = f64::from(scenario.rate) * LINE_BYTES as f64;
+        let resume_threshold = bytes_per_second * scenario.pause.as_secs_f64();
+        let capacity_bytes = resume_threshold + f64::from(scenario.cache) * LINE_BYTES as f64;
+        Self {
+            size: capacity_bytes,
+            rate: bytes_per_second,
+            resumes_at_room: resume_threshold,
+            free_bytes: capacity_bytes,
+            last_read_at: Instant::now(),
+        }
     }
 
-    /// Reads up to `bytes` from one connection. Returns the number of bytes read.
-    pub(super) fn take(&mut self, bytes: usize, now: Instant) -> usize {
-        let (room, at) = self.room;
+    /// Reads up to `max_bytes` from one connection. Returns the number of bytes read.
+    pub(super) fn take(&mut self, max_bytes: usize, now: Instant) -> usize {
+        let written_bytes = self.rate * (now - self.last_read_at).as_secs_f64();
+        self.free_bytes = self.size.min(self.free_bytes + written_bytes);
+
         #[expect(clippy::cast_possible_truncation, reason = "the size of a read")]
-        let taken = bytes.min(READ_BYTES).min(self.resumes_at_room as usize);
-        self.room = (self.size.min(room + self.rate * (now - at).as_secs_f64()) - taken as f64, now);
-        taken
+        let read_bytes = max_bytes.min(READ_BYTES).min(self.resumes_at_room as usize);
+        self.free_bytes -= read_bytes as f64;
+        self.last_read_at = now;
+        read_bytes
     }
 
     pub(super) fn read_at(&self) -> Instant {
-        self.room.1
+        self.last_read_at
     }
 
     /// Returns when reading resumes, if the last read filled the cache.
     pub(super) fn paused_until(&self, now: Instant) -> Option<Instant> {
-        let (room, at) = self.room;
-        let until = at + Duration::from_secs_f64((self.resumes_at_room - room).max(0.0) / self.rate);
-        Some(until).filter(|&until| room <= 0.0 && until > now)
+        if self.free_bytes > 0.0 {
+            return None;
+        }
+
+        let bytes_to_write = self.resumes_at_room - self.free_bytes;
+        let resumes_at = self.last_read_at + Duration::from_secs_f64(bytes_to_write / self.rate);
+        if resumes_at > now { Some(resumes_at) } else { None }
     }
 }

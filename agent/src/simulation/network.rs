@@ -5,6 +5,7 @@
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
+use std::ops::Range;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
@@ -19,9 +20,9 @@ use tokio::task::spawn_local;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 use topology::model::Endpoint;
 
+use super::LINE_BYTES;
 use super::graphite::{Cache, Ledger};
 use super::scenario::{Fault, FaultKind, Scenario};
-use super::{LINE_BYTES, SECOND};
 
 /// The port of the first shard or endpoint.
 pub(super) const FIRST_PORT: u16 = 3000;
@@ -29,12 +30,23 @@ pub(super) const FIRST_PORT: u16 = 3000;
 const KEEPALIVE: Duration = Duration::from_secs(35);
 /// Process wake-up latency, during which a half-close may arrive.
 const WAKES_UP: Duration = Duration::from_millis(2);
-/// A proxy whose Graphite is down reads this many bytes, and closes the connection at this age.
-const PROXY: (usize, Duration) = (100 * 1024, Duration::from_secs(3));
+/// A proxy whose Graphite is down reads this many bytes.
+const PROXY_BUFFER_BYTES: usize = 100 * 1024;
+/// A proxy whose Graphite is down closes a connection at this age.
+const PROXY_TIMEOUT: Duration = Duration::from_secs(3);
+/// The maximum segment size on Ethernet.
+const MAX_FIRST_SEGMENT_BYTES: usize = 1448;
+/// How long the event loop sleeps if no event is scheduled.
+const IDLE_INTERVAL: Duration = Duration::from_secs(86_400);
+/// The buffer at each end of a connection between two nodes.
+const PIPE_BUFFER_BYTES: usize = 1 << 20;
 
 /// The network and Graphite. Clones share them.
 #[derive(Clone)]
-pub(super) struct World(Arc<(Mutex<State>, Notify)>);
+pub(super) struct World {
+    state: Arc<Mutex<State>>,
+    event_scheduled: Arc<Notify>,
+}
 
 struct State {
     scenario: Scenario,
@@ -45,12 +57,13 @@ struct State {
     dials: u64,
     /// The active fault on each port.
     faults: Vec<Option<FaultKind>>,
-    /// The start and end of the current or most recent network outage.
-    cut: (Instant, Instant),
+    /// The current or most recent network outage.
+    cut: Range<Instant>,
     path_free_at: Instant,
     cache: Cache,
-    /// The connection that was read last, and whether a [`Step::Read`] is scheduled.
+    /// The connection that was read last.
     read_last: u64,
+    /// Whether a [`Step::Read`] is scheduled.
     is_reading: bool,
     ledger: Ledger,
 }
@@ -65,24 +78,45 @@ enum Step {
     Arrive(u64, Vec<u8>),
     Acknowledge(u64, usize),
     /// The client receives the server's FIN, or an error.
-    Close(u64, Option<ErrorKind>),
+    Close(u64, SocketEnd),
     /// The pickle port has read a plaintext line.
     Refuse(u64),
     /// The server checks its timeouts.
     Expire(u64),
 }
 
+impl Step {
+    /// Whether the event is the arrival of a packet, which an outage delays.
+    fn is_packet(&self) -> bool {
+        match self {
+            Self::Arrive(..) | Self::Acknowledge(..) => true,
+            Self::Close(_, end) => *end != SocketEnd::TimedOut,
+            _ => false,
+        }
+    }
+}
+
+/// How a connection ends for the client.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum SocketEnd {
+    Fin,
+    Reset,
+    TimedOut,
+}
+
 struct Connection {
     port: usize,
     opened_at: Instant,
+
     // Client side.
     unsent: Vec<u8>,
     is_fin_unsent: bool,
     is_sending: bool,
     state: TcpState,
-    end: Option<Option<ErrorKind>>,
+    end: Option<SocketEnd>,
     is_dropped: bool,
     waker: Option<Waker>,
+
     // Server side. The unread bytes include bytes in transit.
     unread: usize,
     received: Vec<u8>,
@@ -90,6 +124,29 @@ struct Connection {
     read_at: Instant,
     is_forgotten: bool,
     is_closed: bool,
+}
+
+impl Connection {
+    fn has_pending_output(&self) -> bool {
+        !self.unsent.is_empty() || self.is_fin_unsent
+    }
+
+    fn wake_client(&mut self) {
+        if let Some(waker) = self.waker.take() {
+            waker.wake();
+        }
+    }
+
+    /// Returns since when the client has been waiting for a sign of life from Graphite.
+    fn unresponsive_since(&self, scenario: &Scenario) -> Option<Instant> {
+        if scenario.has_kernel_confirmation() {
+            return if self.unsent.is_empty() { None } else { Some(self.read_at) };
+        }
+
+        // Graphite has not even responded on an empty connection. Its FIN counts as one byte.
+        let is_pending_probe = !self.is_closed && self.state.acknowledged_bytes == 1;
+        if is_pending_probe { self.half_closed_at } else { None }
+    }
 }
 
 impl World {
@@ -102,111 +159,135 @@ impl World {
             connections: BTreeMap::new(),
             dials: 0,
             faults: vec![None; scenario.ports() * scenario.backends],
-            cut: (now, now),
+            cut: now..now,
             path_free_at: now,
             cache: Cache::new(scenario),
             read_last: 0,
             is_reading: false,
             ledger: Ledger::default(),
         };
-        let world = Self(Arc::new((Mutex::new(state), Notify::new())));
-        spawn_local(world.clone().run());
-        world
+
+        let network = Self { state: Arc::new(Mutex::new(state)), event_scheduled: Arc::new(Notify::new()) };
+        spawn_local(network.clone().run());
+        network
     }
 
     async fn run(self) {
         loop {
-            let next = self.0.0.lock().take_steps(Instant::now());
-            timeout_at(next, self.0.1.notified()).await.ok();
+            let next_event_at = self.state.lock().take_steps(Instant::now());
+            timeout_at(next_event_at, self.event_scheduled.notified()).await.ok();
         }
     }
 
-    /// Changes the state from outside.
-    fn change<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
-        let mut state = self.0.0.lock();
-        let planned = state.planned;
-        let changed = change(&mut state);
-        if state.planned > planned {
-            self.0.1.notify_one();
+    /// Changes the state from outside the event loop, and wakes the loop if there are new events.
+    fn change<T>(&self, update: impl FnOnce(&mut State) -> T) -> T {
+        let mut state = self.state.lock();
+        let previous_seq = state.planned;
+        let result = update(&mut state);
+
+        if state.planned > previous_seq {
+            self.event_scheduled.notify_one();
         }
-        changed
+        result
     }
 
-    pub(super) fn plan(&self, at: Instant, fault: Fault) {
-        self.change(|state| state.plan(at, Step::Begin(fault)));
+    pub(super) fn plan(&self, starts_at: Instant, fault: Fault) {
+        self.change(|state| state.plan(starts_at, Step::Begin(fault)));
+    }
+
+    /// Starts a fault on all ports now.
+    pub(super) fn inject_fault(&self, kind: FaultKind, duration: Duration) {
+        let fault = Fault { kind, port: None, at: Duration::ZERO, lasts: duration };
+        self.plan(Instant::now(), fault);
     }
 
     pub(super) fn ledger<T>(&self, read: impl FnOnce(&Ledger) -> T) -> T {
-        read(&self.0.0.lock().ledger)
+        read(&self.state.lock().ledger)
     }
 
-    /// Whether Graphite has been unresponsive for `time`, which makes it indistinguishable from a hung server.
-    pub(super) fn is_mute_for(&self, time: Duration) -> bool {
-        let state = self.0.0.lock();
-        let mute_since = |it: &Connection| match state.scenario.keys {
-            "confirm: kernel" => Some(it.read_at).filter(|_| !it.unsent.is_empty()),
-            // Graphite has not even responded on an empty connection.
-            _ => it.half_closed_at.filter(|_| !it.is_closed && it.state.acknowledged_bytes == 1),
-        };
-        let paused_since = state.cache.paused_until(Instant::now()).map(|_| state.cache.read_at());
+    /// Whether Graphite has been unresponsive for `duration`, which makes it indistinguishable from a hung server.
+    pub(super) fn is_mute_for(&self, duration: Duration) -> bool {
+        let state = self.state.lock();
+        let is_paused = state.cache.paused_until(Instant::now()).is_some();
+        if is_paused && state.cache.read_at().elapsed() >= duration {
+            return true;
+        }
+
         state
             .connections
             .values()
-            .filter_map(mute_since)
-            .chain(paused_since)
-            .any(|since| since.elapsed() >= time)
+            .filter_map(|connection| connection.unresponsive_since(&state.scenario))
+            .any(|since| since.elapsed() >= duration)
     }
 
     pub(super) fn dials(&self) -> u64 {
-        self.0.0.lock().dials
+        self.state.lock().dials
+    }
+
+    fn is_in_outage(&self) -> bool {
+        Instant::now() < self.state.lock().cut.end
     }
 
     /// Creates a connection between two nodes. It has the path's latency, and breaks if it is used during an outage.
     pub(super) fn pipe(&self) -> [DuplexStream; 2] {
-        let [(one, near), (other, far)] = [(); 2].map(|()| tokio::io::duplex(1 << 20));
-        let [(from_near, to_near), (from_far, to_far)] = [near, far].map(tokio::io::split);
-        let (there, back) = (self.clone().relay(from_near, to_far), self.clone().relay(from_far, to_near));
-        spawn_local(futures_util::future::select(Box::pin(there), Box::pin(back)));
-        [one, other]
+        let (client, client_relay) = tokio::io::duplex(PIPE_BUFFER_BYTES);
+        let (server, server_relay) = tokio::io::duplex(PIPE_BUFFER_BYTES);
+        let (from_client, to_client) = tokio::io::split(client_relay);
+        let (from_server, to_server) = tokio::io::split(server_relay);
+
+        // The end of either direction closes the connection.
+        let outbound = self.clone().relay(from_client, to_server);
+        let inbound = self.clone().relay(from_server, to_client);
+        spawn_local(futures_util::future::select(Box::pin(outbound), Box::pin(inbound)));
+
+        [client, server]
     }
 
-    async fn relay(self, mut from: impl AsyncRead + Unpin, mut to: impl AsyncWrite + Unpin) {
-        let (enter, mut on_path) = mpsc::channel(100_000);
-        let delay = self.0.0.lock().scenario.delay;
-        let sending = async move {
-            let mut bytes = Vec::with_capacity(64 * 1024);
-            while matches!(from.read_buf(&mut bytes).await, Ok(1..))
-                && Instant::now() >= self.0.0.lock().cut.1
-            {
-                enter.send((Instant::now() + delay, bytes.clone())).await.ok();
-                bytes.clear();
+    async fn relay(self, mut reader: impl AsyncRead + Unpin, mut writer: impl AsyncWrite + Unpin) {
+        let (chunk_sender, mut chunk_receiver) = mpsc::channel(100_000);
+        let latency = self.state.lock().scenario.delay;
+
+        let read_loop = async move {
+            let mut chunk = Vec::with_capacity(64 * 1024);
+            while let Ok(1..) = reader.read_buf(&mut chunk).await {
+                if self.is_in_outage() {
+                    break;
+                }
+                chunk_sender.send((Instant::now() + latency, chunk.clone())).await.ok();
+                chunk.clear();
             }
         };
-        let arriving = async {
-            while let Some((at, bytes)) = on_path.recv().await {
-                sleep_until(at).await;
-                to.write_all(&bytes).await.ok();
+
+        let write_loop = async {
+            while let Some((arrives_at, chunk)) = chunk_receiver.recv().await {
+                sleep_until(arrives_at).await;
+                writer.write_all(&chunk).await.ok();
             }
         };
-        tokio::join!(biased; sending, arriving);
+
+        tokio::join!(biased; read_loop, write_loop);
+    }
+
+    /// Opens a TCP connection to Graphite, and returns its ID.
+    async fn open_connection(&self, port: u16) -> Result<u64, ErrorKind> {
+        if self.is_in_outage() {
+            sleep(CONNECT_TIMEOUT).await;
+            return Err(ErrorKind::TimedOut);
+        }
+
+        let round_trip = self.state.lock().scenario.delay * 2;
+        sleep(round_trip).await;
+        self.change(|state| state.accept(usize::from(port - FIRST_PORT)))
     }
 }
 
 impl Network for World {
     fn dial(&self, endpoint: Endpoint) -> Dialling {
-        let world = self.clone();
+        let network = self.clone();
         Box::pin(async move {
-            let (delay, cut_until) = world.change(|state| (state.scenario.delay, state.cut.1));
-            let opened = if Instant::now() < cut_until {
-                sleep(CONNECT_TIMEOUT).await;
-                Err(ErrorKind::TimedOut)
-            } else {
-                sleep(delay * 2).await;
-                world.change(|state| state.accept(usize::from(endpoint.port - FIRST_PORT)))
-            };
             let address = SocketAddr::from(([127, 0, 0, 1], endpoint.port));
-            match opened {
-                Ok(id) => Ok((Box::new(NearEnd { world, id }) as Box<dyn Socket>, address)),
+            match network.open_connection(endpoint.port).await {
+                Ok(id) => Ok((Box::new(NearEnd { world: network, id }) as Box<dyn Socket>, address)),
                 Err(kind) => Err(Unreachable { endpoint, attempts: vec![(Some(address), kind.into())] }),
             }
         })
@@ -214,114 +295,148 @@ impl Network for World {
 }
 
 impl State {
-    fn plan(&mut self, at: Instant, step: Step) {
+    fn plan(&mut self, due_at: Instant, event: Step) {
         self.planned += 1;
-        self.steps.insert((at, self.planned), step);
+        self.steps.insert((due_at, self.planned), event);
     }
 
-    /// Runs the steps that are due. Returns the time of the next step.
+    /// Runs the events that are due. Returns the time of the next event.
     fn take_steps(&mut self, now: Instant) -> Instant {
-        while let Some(first) = self.steps.first_entry() {
-            if first.key().0 > now {
-                return first.key().0;
+        while let Some(entry) = self.steps.first_entry() {
+            let (due_at, seq) = *entry.key();
+            if due_at > now {
+                return due_at;
             }
-            let ((at, planned), step) = first.remove_entry();
-            let is_packet = matches!(
-                step,
-                Step::Arrive(..)
-                    | Step::Acknowledge(..)
-                    | Step::Close(_, None | Some(ErrorKind::ConnectionReset))
-            );
-            if is_packet && (self.cut.0..self.cut.1).contains(&at) {
+
+            let event = entry.remove();
+            if event.is_packet() && self.cut.contains(&due_at) {
                 // TCP retransmits a lost segment after the outage.
-                self.steps.insert((self.cut.1, planned), step);
+                self.steps.insert((self.cut.end, seq), event);
             } else {
-                self.take(step, now);
+                self.take(event, now);
             }
         }
-        now + SECOND * 86_400
+        now + IDLE_INTERVAL
     }
 
-    fn take(&mut self, step: Step, now: Instant) {
-        match step {
+    fn take(&mut self, event: Step, now: Instant) {
+        match event {
             Step::Begin(fault) => self.begin(fault, now),
-            Step::End(fault) => {
-                // The process on the pickle port exits when its fault ends.
-                if matches!(fault.kind, FaultKind::PicklePort) {
-                    self.end_process(fault, now);
-                }
-                self.ports(fault).for_each(|port| self.faults[port] = None);
-                self.wake_reader(now);
-            }
+            Step::End(fault) => self.end_fault(fault, now),
             Step::Read => self.read(now),
             Step::Send(id) => self.send(id, now),
             Step::Arrive(id, bytes) => self.arrive(id, &bytes, now),
-            Step::Acknowledge(id, bytes) => self.at_near_end(id, |connection| {
-                connection.state.acknowledged_bytes += bytes as u64;
-                connection.state.unacknowledged_bytes -= bytes as u64;
-            }),
-            Step::Close(id, end) => {
-                self.at_near_end(id, |connection| _ = connection.end.get_or_insert(end));
-                // Nothing more arrives from a socket that has timed out. Graphite still reads the data already
-                // received.
-                if let Some(connection) = self.connections.get_mut(&id).filter(|_| end.is_some()) {
-                    connection.half_closed_at.get_or_insert(now);
-                    self.wake_reader(now);
-                }
-                self.forget_if_over(id);
-            }
-            Step::Refuse(id) => self.close(id, false, now),
+            Step::Acknowledge(id, bytes) => self.on_ack(id, bytes),
+            Step::Close(id, end) => self.close_client_side(id, end, now),
+            Step::Refuse(id) => self.close(id, SocketEnd::Fin, now),
             Step::Expire(id) => self.expire(id, now),
         }
     }
 
-    fn at_near_end(&mut self, id: u64, change: impl FnOnce(&mut Connection)) {
-        if let Some(connection) = self.connections.get_mut(&id) {
-            change(connection);
-            connection.waker.take().into_iter().for_each(Waker::wake);
+    fn on_ack(&mut self, id: u64, bytes: usize) {
+        let Some(connection) = self.connections.get_mut(&id) else { return };
+        connection.state.acknowledged_bytes += bytes as u64;
+        connection.state.unacknowledged_bytes -= bytes as u64;
+        connection.wake_client();
+    }
+
+    fn close_client_side(&mut self, id: u64, end: SocketEnd, now: Instant) {
+        let Some(connection) = self.connections.get_mut(&id) else { return };
+        connection.end.get_or_insert(end);
+        connection.wake_client();
+
+        // Nothing more arrives from a socket that has failed. Graphite still reads the data already received.
+        if end != SocketEnd::Fin {
+            connection.half_closed_at.get_or_insert(now);
+            self.wake_reader(now);
         }
+
+        self.forget_if_over(id);
     }
 
     fn forget_if_over(&mut self, id: u64) {
-        if self.connections.get(&id).is_some_and(|it| it.is_dropped && it.is_closed) {
+        let Some(connection) = self.connections.get(&id) else { return };
+        if connection.is_dropped && connection.is_closed {
             self.connections.remove(&id);
         }
     }
 
-    fn ports(&self, fault: Fault) -> std::ops::Range<usize> {
-        fault.port.map_or(0..self.faults.len(), |port| port..port + 1)
+    fn ports(&self, fault: Fault) -> Range<usize> {
+        match fault.port {
+            Some(port) => port..port + 1,
+            None => 0..self.faults.len(),
+        }
     }
 
     fn begin(&mut self, fault: Fault, now: Instant) {
         self.plan(now + fault.lasts, Step::End(fault));
         if fault.kind == FaultKind::Cut {
-            self.cut = (now, now + fault.lasts);
-            for id in self.connections.keys().copied().filter(|_| fault.lasts > KEEPALIVE).collect::<Vec<_>>()
-            {
-                self.plan(now + KEEPALIVE, Step::Close(id, Some(ErrorKind::TimedOut)));
-            }
+            self.begin_outage(fault.lasts, now);
             return;
         }
-        self.ports(fault).for_each(|port| self.faults[port] = Some(fault.kind));
-        if !matches!(fault.kind, FaultKind::Freeze | FaultKind::Block | FaultKind::Forget) {
+
+        for port in self.ports(fault) {
+            self.faults[port] = Some(fault.kind);
+        }
+
+        let process_survives = matches!(fault.kind, FaultKind::Freeze | FaultKind::Block | FaultKind::Forget);
+        if !process_survives {
             self.end_process(fault, now);
         }
     }
 
-    fn end_process(&mut self, fault: Fault, now: Instant) {
-        self.ledger.lose_cache();
-        let ended = self.connections.iter().filter(|(_, it)| self.ports(fault).contains(&it.port));
-        let ended: Vec<_> =
-            ended.map(|(&id, it)| (id, fault.kind == FaultKind::Kill && !it.received.is_empty())).collect();
-        ended.into_iter().for_each(|(id, resets)| self.close(id, resets, now));
+    fn begin_outage(&mut self, duration: Duration, now: Instant) {
+        self.cut = now..now + duration;
+
+        if duration > KEEPALIVE {
+            let ids: Vec<u64> = self.connections.keys().copied().collect();
+            for id in ids {
+                self.plan(now + KEEPALIVE, Step::Close(id, SocketEnd::TimedOut));
+            }
+        }
     }
 
-    fn accept(&mut self, port: usize) -> Result<u64, ErrorKind> {
-        let port = port + usize::try_from(self.dials).unwrap() % self.scenario.backends;
+    fn end_fault(&mut self, fault: Fault, now: Instant) {
+        // The process on the pickle port exits when its fault ends.
+        if fault.kind == FaultKind::PicklePort {
+            self.end_process(fault, now);
+        }
+
+        for port in self.ports(fault) {
+            self.faults[port] = None;
+        }
+        self.wake_reader(now);
+    }
+
+    fn end_process(&mut self, fault: Fault, now: Instant) {
+        self.ledger.lose_cache();
+
+        let ports = self.ports(fault);
+        let ids: Vec<u64> = self
+            .connections
+            .iter()
+            .filter(|(_, connection)| ports.contains(&connection.port))
+            .map(|(&id, _)| id)
+            .collect();
+        for id in ids {
+            let has_unread_bytes = !self.connections[&id].received.is_empty();
+            let end = if fault.kind == FaultKind::Kill && has_unread_bytes {
+                SocketEnd::Reset
+            } else {
+                SocketEnd::Fin
+            };
+            self.close(id, end, now);
+        }
+    }
+
+    fn accept(&mut self, frontend_port: usize) -> Result<u64, ErrorKind> {
+        // A load balancer picks its backends round-robin.
+        let backend = usize::try_from(self.dials).unwrap() % self.scenario.backends;
+        let port = frontend_port + backend;
         if matches!(self.faults[port], Some(FaultKind::Kill | FaultKind::Terminate)) {
             return Err(ErrorKind::ConnectionRefused);
         }
-        self.dials += 1;
+
         let now = Instant::now();
         let connection = Connection {
             port,
@@ -340,82 +455,121 @@ impl State {
             is_forgotten: self.faults[port] == Some(FaultKind::Forget),
             is_closed: false,
         };
-        self.connections.insert(self.dials, connection);
-        self.expire(self.dials, now);
-        Ok(self.dials)
+
+        self.dials += 1;
+        let id = self.dials;
+        self.connections.insert(id, connection);
+        self.expire(id, now);
+        Ok(id)
     }
 
     /// Closes the server side of a connection.
-    fn close(&mut self, id: u64, resets: bool, now: Instant) {
-        if self.connections.get_mut(&id).is_some_and(|it| !std::mem::replace(&mut it.is_closed, true)) {
-            self.plan(
-                now + self.scenario.delay,
-                Step::Close(id, resets.then_some(ErrorKind::ConnectionReset)),
-            );
+    fn close(&mut self, id: u64, end: SocketEnd, now: Instant) {
+        let Some(connection) = self.connections.get_mut(&id) else { return };
+        if !connection.is_closed {
+            connection.is_closed = true;
+            self.plan(now + self.scenario.delay, Step::Close(id, end));
         }
     }
 
     /// Closes a connection that has timed out, or schedules the next check.
     fn expire(&mut self, id: u64, now: Instant) {
-        let Some(connection) = self.connections.get(&id).filter(|it| !it.is_closed) else { return };
+        let Some(connection) = self.connections.get(&id) else { return };
+        if connection.is_closed {
+            return;
+        }
+
         let is_at_proxy = self.faults[connection.port] == Some(FaultKind::ProxyAlone);
-        let gives_up = is_at_proxy.then_some(connection.opened_at + self.scenario.delay + PROXY.1);
-        let idle = self.scenario.idle_timeout.map(|time| connection.read_at + time);
-        let half_closed = self.scenario.fin_timeout.zip(connection.half_closed_at);
-        let half_closed = half_closed.map(|(time, at)| at.max(connection.read_at) + time);
-        match [gives_up, idle, half_closed].into_iter().flatten().min() {
-            Some(at) if at <= now => self.close(id, is_at_proxy && connection.received.len() > PROXY.0, now),
-            Some(at) => self.plan(at, Step::Expire(id)),
-            None => {}
+        let mut deadlines = Vec::new();
+        if is_at_proxy {
+            deadlines.push(connection.opened_at + self.scenario.delay + PROXY_TIMEOUT);
+        }
+        if let Some(timeout) = self.scenario.idle_timeout {
+            deadlines.push(connection.read_at + timeout);
+        }
+        if let Some(timeout) = self.scenario.fin_timeout
+            && let Some(half_closed_at) = connection.half_closed_at
+        {
+            deadlines.push(half_closed_at.max(connection.read_at) + timeout);
+        }
+
+        let Some(deadline) = deadlines.into_iter().min() else { return };
+        if deadline > now {
+            self.plan(deadline, Step::Expire(id));
+        } else if is_at_proxy && connection.received.len() > PROXY_BUFFER_BYTES {
+            self.close(id, SocketEnd::Reset, now);
+        } else {
+            self.close(id, SocketEnd::Fin, now);
         }
     }
 
     fn wake_sender(&mut self, id: u64, now: Instant) {
-        if self.connections.get_mut(&id).is_some_and(|it| !std::mem::replace(&mut it.is_sending, true)) {
+        let Some(connection) = self.connections.get_mut(&id) else { return };
+        if !connection.is_sending {
+            connection.is_sending = true;
             self.plan(now, Step::Send(id));
         }
     }
 
     /// Transmits a single segment, so that connections share the path fairly.
     fn send(&mut self, id: u64, now: Instant) {
-        let Scenario { bandwidth, buffer, delay, .. } = self.scenario;
         let Some(connection) = self.connections.get_mut(&id) else { return };
-        // Larger segments save steps. The size of the first one decides when Graphite sees a line.
+
+        // Larger segments save events. The size of the first one decides when Graphite sees a line.
+        let mut max_segment_bytes = self.scenario.bandwidth as usize / 4;
         let is_first = connection.state.acknowledged_bytes == 0 && connection.unread == 0;
-        let segment = (bandwidth as usize / 4).min(if is_first { 1448 } else { usize::MAX });
-        let bytes = connection.unsent.len().min(buffer - connection.unread).min(segment);
-        let is_fin = connection.unsent.is_empty() && std::mem::take(&mut connection.is_fin_unsent);
-        connection.is_sending = bytes > 0 || is_fin;
-        if connection.is_sending {
-            let segment = connection.unsent.drain(..bytes).as_slice().to_vec();
-            connection.unread += bytes;
-            self.path_free_at =
-                self.path_free_at.max(now) + Duration::from_secs_f64(bytes as f64 / f64::from(bandwidth));
-            self.plan(self.path_free_at + delay, Step::Arrive(id, segment));
-            self.plan(self.path_free_at, Step::Send(id));
+        if is_first {
+            max_segment_bytes = max_segment_bytes.min(MAX_FIRST_SEGMENT_BYTES);
         }
+        let receive_window = self.scenario.buffer - connection.unread;
+        let segment_bytes = connection.unsent.len().min(receive_window).min(max_segment_bytes);
+
+        let is_fin = connection.unsent.is_empty() && connection.is_fin_unsent;
+        if is_fin {
+            connection.is_fin_unsent = false;
+        }
+        connection.is_sending = segment_bytes > 0 || is_fin;
+        if !connection.is_sending {
+            return;
+        }
+
+        let segment = connection.unsent.drain(..segment_bytes).as_slice().to_vec();
+        connection.unread += segment_bytes;
+
+        let transmit_time =
+            Duration::from_secs_f64(segment_bytes as f64 / f64::from(self.scenario.bandwidth));
+        self.path_free_at = self.path_free_at.max(now) + transmit_time;
+        self.plan(self.path_free_at + self.scenario.delay, Step::Arrive(id, segment));
+        self.plan(self.path_free_at, Step::Send(id));
     }
 
-    fn arrive(&mut self, id: u64, bytes: &[u8], now: Instant) {
-        let is_open = |it: &&mut Connection| !it.is_closed && it.half_closed_at.is_none();
-        let Some(connection) = self.connections.get_mut(&id).filter(is_open) else { return };
-        // Graphite skips empty lines.
-        if bytes.iter().any(|&byte| byte != b'\n') {
-            connection.received.extend_from_slice(bytes);
+    fn arrive(&mut self, id: u64, segment: &[u8], now: Instant) {
+        let Some(connection) = self.connections.get_mut(&id) else { return };
+        if connection.is_closed || connection.half_closed_at.is_some() {
+            return;
         }
-        let port = connection.port;
-        if bytes.is_empty() {
+
+        // Graphite skips empty lines.
+        if segment.iter().any(|&byte| byte != b'\n') {
+            connection.received.extend_from_slice(segment);
+        }
+
+        let is_fin = segment.is_empty();
+        if is_fin {
             connection.half_closed_at = Some(now);
             self.expire(id, now);
-        } else if self.faults[port] == Some(FaultKind::PicklePort) {
+        } else if self.faults[connection.port] == Some(FaultKind::PicklePort) {
             self.plan(now + WAKES_UP, Step::Refuse(id));
         }
-        self.plan(now + self.scenario.delay, Step::Acknowledge(id, bytes.len().max(1)));
+
+        let acknowledged_bytes = if is_fin { 1 } else { segment.len() };
+        self.plan(now + self.scenario.delay, Step::Acknowledge(id, acknowledged_bytes));
         self.wake_reader(now);
     }
 
     fn wake_reader(&mut self, now: Instant) {
-        if !std::mem::replace(&mut self.is_reading, true) {
+        if !self.is_reading {
+            self.is_reading = true;
             self.plan(now + WAKES_UP, Step::Read);
         }
     }
@@ -425,38 +579,61 @@ impl State {
         if self.scenario.reads_oldest_first {
             self.read_last = 0;
         }
-        while self.cache.paused_until(now).is_none() {
-            let mut in_turn = self.connections.range(self.read_last + 1..).chain(&self.connections);
-            let Some((&id, _)) = in_turn.find(|&(&id, it)| self.is_readable(id, it)) else {
-                return self.is_reading = false;
+
+        loop {
+            if let Some(resumes_at) = self.cache.paused_until(now) {
+                self.plan(resumes_at, Step::Read);
+                return;
+            }
+            let Some(id) = self.next_readable_connection() else {
+                self.is_reading = false;
+                return;
             };
+
             self.read_last = id;
             self.read_from(id, now);
         }
-        self.plan(self.cache.paused_until(now).unwrap(), Step::Read);
+    }
+
+    fn next_readable_connection(&self) -> Option<u64> {
+        let mut round_robin = self.connections.range(self.read_last + 1..).chain(&self.connections);
+        let (&id, _) = round_robin.find(|&(&id, connection)| self.is_readable(id, connection))?;
+        Some(id)
     }
 
     fn is_readable(&self, id: u64, connection: &Connection) -> bool {
         let has_lines = connection.received.len() >= LINE_BYTES;
-        let runs = match self.faults[connection.port] {
+        let has_input = has_lines || connection.half_closed_at.is_some();
+        let is_served = match self.faults[connection.port] {
             None | Some(FaultKind::PicklePort | FaultKind::Forget) => !connection.is_forgotten,
-            Some(kind) => kind == FaultKind::Block && !has_lines,
+            Some(FaultKind::Block) => !has_lines,
+            Some(_) => false,
         };
-        let older =
-            self.connections.range(..id).filter(|(_, it)| it.port == connection.port && !it.is_closed);
-        let has_news = has_lines || connection.half_closed_at.is_some();
-        runs && has_news && !connection.is_closed && older.count() < self.scenario.connections_max
+        if connection.is_closed || !has_input || !is_served {
+            return false;
+        }
+
+        // Connections beyond the limit wait in the accept queue.
+        let older_connections = self
+            .connections
+            .range(..id)
+            .filter(|(_, other)| other.port == connection.port && !other.is_closed)
+            .count();
+        older_connections < self.scenario.connections_max
     }
 
     fn read_from(&mut self, id: u64, now: Instant) {
         let connection = self.connections.get_mut(&id).unwrap();
-        let whole = connection.received.len() / LINE_BYTES * LINE_BYTES;
-        if whole == 0 || self.faults[connection.port] == Some(FaultKind::PicklePort) {
-            return self.close(id, false, now);
+        let complete_lines = connection.received.len() / LINE_BYTES;
+        if complete_lines == 0 || self.faults[connection.port] == Some(FaultKind::PicklePort) {
+            self.close(id, SocketEnd::Fin, now);
+            return;
         }
-        let bytes = self.cache.take(whole, now).next_multiple_of(LINE_BYTES);
-        self.ledger
-            .note(connection.port % self.scenario.shards, connection.received.drain(..bytes).as_slice());
+
+        let bytes = self.cache.take(complete_lines * LINE_BYTES, now).next_multiple_of(LINE_BYTES);
+        let shard = connection.port % self.scenario.shards;
+        self.ledger.note(shard, connection.received.drain(..bytes).as_slice());
+
         connection.unread -= bytes;
         connection.read_at = now;
         self.wake_sender(id, now);
@@ -470,24 +647,30 @@ struct NearEnd {
 }
 
 impl NearEnd {
-    /// Runs `call` unless the socket has an error.
-    fn call<T>(&self, call: impl FnOnce(&mut Connection, usize) -> T) -> io::Result<T> {
+    /// Runs `operation` with the connection and its buffer size, unless the socket has an error.
+    fn call<T>(&self, operation: impl FnOnce(&mut Connection, usize) -> T) -> io::Result<T> {
         self.world.change(|state| {
             let connection = state.connections.get_mut(&self.id).unwrap();
-            connection.end.flatten().map_or(Ok(()), Err)?;
-            let had_more = !connection.unsent.is_empty() || connection.is_fin_unsent;
-            let called = call(connection, state.scenario.buffer);
-            if !had_more && (!connection.unsent.is_empty() || connection.is_fin_unsent) {
+            match connection.end {
+                Some(SocketEnd::Reset) => return Err(ErrorKind::ConnectionReset.into()),
+                Some(SocketEnd::TimedOut) => return Err(ErrorKind::TimedOut.into()),
+                Some(SocketEnd::Fin) | None => {}
+            }
+
+            let had_pending_output = connection.has_pending_output();
+            let result = operation(connection, state.scenario.buffer);
+            if !had_pending_output && connection.has_pending_output() {
                 state.wake_sender(self.id, Instant::now());
             }
-            Ok(called)
+            Ok(result)
         })
     }
 }
 
 impl Socket for NearEnd {
     fn peek(&self) -> io::Result<usize> {
-        self.call(|connection, _| connection.end)?.map(|_| 0).ok_or(ErrorKind::WouldBlock.into())
+        let is_eof = self.call(|connection, _| connection.end.is_some())?;
+        if is_eof { Ok(0) } else { Err(ErrorKind::WouldBlock.into()) }
     }
 
     fn half_close(&mut self) -> io::Result<()> {
@@ -513,13 +696,14 @@ impl AsyncRead for NearEnd {
 
 impl AsyncWrite for NearEnd {
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        self.call(|connection, buffer| {
-            let taken =
-                bytes.len().min(buffer - usize::try_from(connection.state.unacknowledged_bytes).unwrap());
-            connection.unsent.extend_from_slice(&bytes[..taken]);
-            connection.state.unacknowledged_bytes += taken as u64;
+        self.call(|connection, buffer_bytes| {
+            let free_bytes = buffer_bytes - usize::try_from(connection.state.unacknowledged_bytes).unwrap();
+            let written_bytes = bytes.len().min(free_bytes);
+            connection.unsent.extend_from_slice(&bytes[..written_bytes]);
+            connection.state.unacknowledged_bytes += written_bytes as u64;
+
             connection.waker = Some(cx.waker().clone());
-            if taken > 0 { Poll::Ready(Ok(taken)) } else { Poll::Pending }
+            if written_bytes > 0 { Poll::Ready(Ok(written_bytes)) } else { Poll::Pending }
         })?
     }
 

@@ -23,12 +23,19 @@ use topology::model::{Database, PrometheusUpstream, Upstream};
 
 use self::prometheus::{Prometheus, Sample, Storage, put_series};
 use super::mesh::BEGIN_MS;
-use super::{SECOND, in_virtual_time};
+use super::{SECOND, create_spool_dir, in_virtual_time, some_seeds};
 use crate::ingest::refused_samples::RefusedBefore;
 use crate::metrics::Metrics;
 use crate::node::setup::Setup;
 
-struct Uplink(Arc<Prometheus>, PrometheusUpstream, LinkMemory);
+/// How far a late sample lags. Its timestamp falls between those of two regular samples.
+const LATE_SAMPLE_LAG_MS: i64 = 15_500;
+
+struct Uplink {
+    prometheus: Arc<Prometheus>,
+    upstream: PrometheusUpstream,
+    memory: LinkMemory,
+}
 
 impl Connect for Uplink {
     type Session = PrometheusSink;
@@ -36,9 +43,9 @@ impl Connect for Uplink {
 
     async fn connect(&mut self) -> Result<PrometheusSink, WriteError> {
         PrometheusSink::open_over(
-            Arc::<Prometheus>::clone(&self.0),
-            &self.1,
-            self.2.clone(),
+            Arc::<Prometheus>::clone(&self.prometheus),
+            &self.upstream,
+            self.memory.clone(),
             Arc::new(RefusedBefore),
         )
         .await
@@ -60,16 +67,20 @@ impl Agent {
         else {
             unreachable!()
         };
+
         let config = SpoolConfig {
             dir: dir.to_owned(),
             max_size_bytes: Some(32 << 20),
             ..Setup::of_agent(&mesh, "hub").unwrap().spool
         };
-        let (clock, metrics) = (Clock::system(), Arc::new(Metrics::new().unwrap()));
+        let clock = Clock::system();
+        let metrics = Arc::new(Metrics::new().unwrap());
         let watch = LinkWatch::new("db", clock.clone(), metrics.link_observer("db", "node"));
         let (spool, thread) = SpoolHandle::new(Spool::open(config, clock.now()).unwrap(), metrics, clock);
+
         let mut source = SpoolSource::new(spool.clone(), LinkIndex::FIRST, Lane::Backlog);
-        let uplink = Uplink(Arc::clone(prometheus), upstream, LinkMemory::default());
+        let uplink = Uplink { prometheus: Arc::clone(prometheus), upstream, memory: LinkMemory::default() };
+
         let mut tasks = JoinSet::new();
         tasks.spawn_local(async { thread.run_here().await.unwrap() });
         tasks.spawn_local(async move {
@@ -88,59 +99,86 @@ impl Agent {
     }
 
     async fn accept(&self, sender: &Sender, samples: &[Sample]) {
-        let (mut bytes, mut cutter, commit) = (Vec::new(), Cutter::new(sender), Arc::<Commit>::default());
-        samples.iter().for_each(|(name, time_ms, bits)| {
-            put_series(&[("__name__", name)], [(time_ms, bits)], &mut bytes)
-        });
-        let mut message = Message::new(&bytes, Version::One).unwrap();
-        while let Some(Item::Series(series)) = message.next_item().unwrap() {
-            cutter.add(&series, 0);
+        let mut body = Vec::new();
+        for sample in samples {
+            put_series(&[("__name__", &sample.name)], [(&sample.time_ms, &sample.value_bits)], &mut body);
         }
-        cutter.close();
-        let sealed = cutter
+
+        let mut splitter = Cutter::new(sender);
+        let mut message = Message::new(&body, Version::One).unwrap();
+        while let Some(Item::Series(series)) = message.next_item().unwrap() {
+            splitter.add(&series, 0);
+        }
+        splitter.close();
+
+        let batches: Vec<_> = splitter
             .take()
             .into_iter()
-            .map(|it| RawBatch::of_piece(it, Period::at(Clock::system().now())).seal(0));
-        self.spool.append(Vec::from_iter(sealed), Arc::clone(&commit), self.spool.slot().await);
+            .map(|chunk| RawBatch::of_piece(chunk, Period::at(Clock::system().now())).seal(0))
+            .collect();
+        let commit = Arc::<Commit>::default();
+        self.spool.append(batches, Arc::clone(&commit), self.spool.slot().await);
         commit.settled().await.unwrap();
     }
 
-    async fn run(&self, time: Duration) -> LinkReport {
-        sleep(time).await;
+    async fn run(&self, duration: Duration) -> LinkReport {
+        sleep(duration).await;
         self.spool.tick().await.unwrap();
         self.spool.inspect(|spool| spool.report().unwrap().links.remove(0)).await.unwrap()
     }
 }
 
+/// Returns one sample per series, with a random value. The first `late_count` samples are late.
+fn random_request(rng: &mut Rng, series_count: usize, late_count: usize, now_ms: i64) -> Vec<Sample> {
+    let mut samples = Vec::new();
+    for index in 0..series_count {
+        let time_ms = if index < late_count { now_ms - LATE_SAMPLE_LAG_MS } else { now_ms };
+        samples.push(Sample { name: format!("m{index}"), time_ms, value_bits: rng.f64().to_bits() });
+    }
+    samples
+}
+
 async fn run_seed(seed: u64) {
     eprintln!("PACKETBOAT_SEED={seed}");
     let rng = &mut Rng::with_seed(seed);
-    let dir = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).unwrap();
-    let one_way = Duration::from_millis(rng.choice([1, 40, 150]).unwrap());
-    let prometheus = Arc::new(Prometheus { one_way, ..Prometheus::default() });
+    let dir = create_spool_dir();
+    let latency = Duration::from_millis(rng.choice([1, 40, 150]).unwrap());
+    let prometheus = Arc::new(Prometheus { one_way: latency, ..Prometheus::default() });
     let (sender, version) = if rng.bool() {
         (Sender::default(), Version::One)
     } else {
         (Sender::of_otlp(Vec::new()), Version::Two)
     };
-    let (series, has_late_samples) = (rng.choice([1, 5, 40, 300]).unwrap(), rng.bool());
-    let (mut agent, mut direct, mut requests) =
-        (Agent::start(dir.path(), &prometheus), Storage::default(), Vec::<Vec<Sample>>::new());
+    let series_count = rng.choice([1, 5, 40, 300]).unwrap();
+    let has_late_samples = rng.bool();
+
+    let mut agent = Agent::start(dir.path(), &prometheus);
+    // What Prometheus would store if the sender wrote to it directly.
+    let mut baseline = Storage::default();
+    let mut requests: Vec<Vec<Sample>> = Vec::new();
+
     for step in 0..60 {
         let now_ms = BEGIN_MS + step * 1000;
-        let late = if has_late_samples && rng.u8(..8) == 0 { rng.usize(1..=series) } else { 0 };
-        let time_ms = |number| if number < late { now_ms - 15_500 } else { now_ms };
+        let late_count = if has_late_samples && rng.u8(..8) == 0 { rng.usize(1..=series_count) } else { 0 };
+        let may_repeat = !has_late_samples && step > 0;
         let mut request = match rng.u8(..20) {
-            0 if !has_late_samples && step > 0 => rng.choice(&requests).unwrap().clone(),
-            _ => Vec::from_iter((0..series).map(|it| (format!("m{it}"), time_ms(it), rng.f64().to_bits()))),
+            0 if may_repeat => rng.choice(&requests).unwrap().clone(),
+            _ => random_request(rng, series_count, late_count, now_ms),
         };
-        direct.write(&request, version);
+        baseline.write(&request, version);
         requests.push(request.clone());
+
         if version == Version::Two {
-            request.push((TARGET_INFO.to_owned(), now_ms - rng.i64(0..15_000), 1.0_f64.to_bits()));
+            request.push(Sample {
+                name: TARGET_INFO.to_owned(),
+                time_ms: now_ms - rng.i64(0..15_000),
+                value_bits: 1.0_f64.to_bits(),
+            });
         }
         agent.accept(&sender, &request).await;
         agent.run(Duration::from_millis(rng.u64(..2000) >> rng.u8(..4))).await;
+
+        // Occasionally start or end a fault.
         match rng.u8(..30) {
             0..3 => {
                 agent.tasks.shutdown().await;
@@ -152,20 +190,29 @@ async fn run_seed(seed: u64) {
             _ => {}
         }
     }
+
     *prometheus.is_down.lock() = false;
-    let missing =
-        || Vec::from_iter(requests.iter().flatten().filter(|it| !prometheus.storage.lock().has(it)));
     for attempt in 0.. {
         let link = agent.run(SECOND * 5).await;
-        if link.backlog.lines == 0 && link.aside.lines.try_into() == Ok(missing().len()) {
+        let missing_count = missing_samples(&requests, &prometheus).len();
+        if link.backlog.lines == 0 && usize::try_from(link.aside.lines) == Ok(missing_count) {
             break;
         }
-        assert!(attempt < 120, "{} samples are missing: {link:?}", missing().len());
+        assert!(attempt < 120, "{missing_count} samples are missing: {link:?}");
     }
-    assert_eq!(missing().into_iter().find(|it| direct.has(it)), None);
+
+    let lost_sample = missing_samples(&requests, &prometheus).into_iter().find(|sample| baseline.has(sample));
+    assert_eq!(lost_sample, None);
+}
+
+fn missing_samples<'a>(requests: &'a [Vec<Sample>], prometheus: &Prometheus) -> Vec<&'a Sample> {
+    let storage = prometheus.storage.lock();
+    requests.iter().flatten().filter(|sample| !storage.has(sample)).collect()
 }
 
 #[test]
 fn seeds() {
-    super::some_seeds().for_each(|seed| in_virtual_time(seed, run_seed(seed)));
+    for seed in some_seeds() {
+        in_virtual_time(seed, run_seed(seed));
+    }
 }

@@ -139,14 +139,33 @@ fn one_of<T: Copy>(rng: &mut Rng, choices: &[T]) -> T {
     choices[rng.usize(..choices.len())]
 }
 
+/// A quarter of the scenarios with faults have a given server timeout.
+fn random_timeout(rng: &mut Rng, has_faults: bool) -> Option<Duration> {
+    if !has_faults {
+        return None;
+    }
+    match rng.u8(..4) {
+        0 => Some(SECOND * rng.u32(30..120)),
+        _ => None,
+    }
+}
+
+/// Returns a duration below `limit_ms`, with a bias towards short durations.
+fn random_duration(rng: &mut Rng, limit_ms: u64) -> Duration {
+    let millis = rng.u64(..limit_ms);
+    let halvings = rng.u8(..6);
+    Duration::from_millis(millis >> halvings)
+}
+
 impl Scenario {
+    /// Generates a scenario. Tests refer to particular seeds, so the order of the random draws must not change.
     pub(super) fn draw(seed: u64) -> Self {
         let rng = &mut Rng::with_seed(seed);
         let route = one_of(rng, &[Route::Direct, Route::Direct, Route::Direct, Route::Consumer, Route::Hub]);
         let ports = one_of(rng, &[1, 1, 3]);
         let has_faults = rng.bool();
-        let timeout = |rng: &mut Rng| (has_faults && rng.u8(..4) == 0).then(|| SECOND * rng.u32(30..120));
         let keys = ["", "", "", "connections: 1", "hold: { for: 10m }", "max_age: 2m", "confirm: kernel"];
+
         let mut scenario = Self {
             seed,
             route,
@@ -161,56 +180,83 @@ impl Scenario {
             pause: Duration::from_millis(one_of(rng, &[100, 100, 500, 3000, 12_000, 25_000])),
             reads_oldest_first: rng.bool(),
             connections_max: usize::MAX,
-            idle_timeout: timeout(rng),
-            fin_timeout: timeout(rng),
+            idle_timeout: random_timeout(rng, has_faults),
+            fin_timeout: random_timeout(rng, has_faults),
             delay: Duration::from_millis(one_of(rng, &[0, 1, 50, 150])),
             bandwidth: one_of(rng, &[1 << 30, 1 << 30, 1_000_000, 50_000, 4000]),
             buffer: one_of(rng, &[128 << 10, 1 << 20]),
             episodes: Vec::new(),
         };
+
         // `confirm: kernel` does not guarantee delivery once a timeout fires.
-        if scenario.keys == "confirm: kernel" {
-            (scenario.idle_timeout, scenario.fin_timeout) = (None, None);
+        if scenario.has_kernel_confirmation() {
+            scenario.idle_timeout = None;
+            scenario.fin_timeout = None;
         }
+
         // The simulated shards share one host. Long pauses or a very low rate would starve one of them for minutes.
         if scenario.ports() > 1 {
             scenario.pause = scenario.pause.min(SECOND * 3);
             scenario.reads_oldest_first = false;
             scenario.rate = scenario.rate.max(200);
         }
-        scenario.episodes = (0..3).map(|_| scenario.draw_episode(rng, has_faults)).collect();
+
+        for _ in 0..3 {
+            let episode = scenario.draw_episode(rng, has_faults);
+            scenario.episodes.push(episode);
+        }
         scenario
     }
 
     fn draw_episode(&self, rng: &mut Rng, has_faults: bool) -> Episode {
-        use FaultKind::{Block, Cut, Freeze, Kill, PicklePort, ProxyAlone, Terminate};
-        let lines_a_batch = one_of(rng, &[1, 1, 10, 100, 1000]);
+        let lines_per_batch = one_of(rng, &[1, 1, 10, 100, 1000]);
         #[expect(clippy::cast_possible_truncation, reason = "a rate is a small positive number")]
         let rate = self.slowest_rate() as usize;
+
         // These bounds keep a run below a second of real time.
-        let backlog = (rate * rng.usize(..200)).min(rng.usize(..1500 * lines_a_batch)).min(40_000);
-        let lines_a_second = one_of(rng, &[1, 20, 200]).min(10 * lines_a_batch);
-        let seconds = rng.u32(..60);
-        // `confirm: kernel` does not guarantee delivery if the process exits.
-        let kinds: &[FaultKind] = if self.keys == "confirm: kernel" {
+        let drain_seconds = rng.usize(..200);
+        let max_backlog = rng.usize(..1500 * lines_per_batch).min(40_000);
+        let lines_per_second = one_of(rng, &[1, 20, 200]).min(10 * lines_per_batch);
+
+        Episode {
+            backlog: (rate * drain_seconds).min(max_backlog),
+            lines_a_second: lines_per_second,
+            lines_a_batch: lines_per_batch,
+            seconds: rng.u32(..60),
+            faults: if has_faults { self.random_faults(rng) } else { Vec::new() },
+            idle: MINUTE * rng.u32(20..80),
+            is_interleaved: rng.bool(),
+        }
+    }
+
+    /// Generates up to two faults, which do not overlap.
+    fn random_faults(&self, rng: &mut Rng) -> Vec<Fault> {
+        let mut faults = Vec::new();
+        let mut previous_end = Duration::ZERO;
+        for _ in 0..rng.u8(..3) {
+            let start = previous_end + random_duration(rng, 30_000);
+            let duration = random_duration(rng, 200_000) + SECOND;
+            let port = if rng.bool() { Some(rng.usize(..self.ports())) } else { None };
+            let kind = one_of(rng, self.tolerated_faults());
+
+            faults.push(Fault { kind, port, at: start, lasts: duration });
+            previous_end = start + duration;
+        }
+        faults
+    }
+
+    fn tolerated_faults(&self) -> &'static [FaultKind] {
+        use FaultKind::{Block, Cut, Freeze, Kill, PicklePort, ProxyAlone, Terminate};
+
+        if self.has_kernel_confirmation() {
+            // `confirm: kernel` does not guarantee delivery if the process exits.
             &[Cut]
         } else if self.ports() > 1 && self.fin_timeout.is_some() {
             // `Block` would cause a documented loss: the other shards would delay the probes of a stuck shard.
             &[Freeze, Kill, Terminate, ProxyAlone, PicklePort, Cut]
         } else {
             &[Freeze, Block, Kill, Terminate, ProxyAlone, PicklePort, Cut]
-        };
-        let mut at = Duration::ZERO;
-        let mut faults = Vec::new();
-        for _ in 0..if has_faults { rng.u8(..3) } else { 0 } {
-            at += Duration::from_millis(rng.u64(..30_000) >> rng.u8(..6));
-            let lasts = Duration::from_millis(rng.u64(..200_000) >> rng.u8(..6)) + SECOND;
-            let port = rng.bool().then(|| rng.usize(..self.ports()));
-            faults.push(Fault { kind: one_of(rng, kinds), port, at, lasts });
-            at += lasts;
         }
-        let idle = MINUTE * rng.u32(20..80);
-        Episode { backlog, seconds, lines_a_second, lines_a_batch, is_interleaved: rng.bool(), faults, idle }
     }
 
     pub(super) fn ports(&self) -> usize {
@@ -219,16 +265,22 @@ impl Scenario {
 
     /// Returns the bottleneck rate in lines per second.
     pub(super) fn slowest_rate(&self) -> f64 {
-        let path = f64::from(self.bandwidth) / LINE_BYTES as f64;
-        f64::from(self.rate.min(self.max_rate.unwrap_or(u32::MAX))).min(path)
+        let graphite_rate = f64::from(self.rate);
+        let rate_limit = self.max_rate.map_or(f64::INFINITY, f64::from);
+        let path_rate = f64::from(self.bandwidth) / LINE_BYTES as f64;
+        graphite_rate.min(rate_limit).min(path_rate)
+    }
+
+    pub(super) fn has_kernel_confirmation(&self) -> bool {
+        self.keys == "confirm: kernel"
     }
 
     pub(super) fn has_timeouts(&self) -> bool {
-        self.idle_timeout.or(self.fin_timeout).is_some()
+        self.idle_timeout.is_some() || self.fin_timeout.is_some()
     }
 
     pub(super) fn has_faults(&self) -> bool {
-        self.has_timeouts() || self.episodes.iter().any(|it| !it.faults.is_empty())
+        self.has_timeouts() || self.episodes.iter().any(|episode| !episode.faults.is_empty())
     }
 
     pub(super) fn may_drop(&self) -> bool {

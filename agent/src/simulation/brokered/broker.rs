@@ -43,17 +43,45 @@ pub(super) struct Broker {
     /// The nodes that cannot connect.
     unreachable: BTreeSet<String>,
     queues: BTreeMap<String, VecDeque<Frame>>,
-    /// The node and the outgoing frames of each session.
-    sessions: BTreeMap<u64, (String, mpsc::Sender<Vec<u8>>)>,
+    sessions: BTreeMap<u64, BrokerSession>,
     /// In the order of their next turn.
     subscriptions: VecDeque<Subscription>,
     last_id: u64,
+}
+
+#[derive(Clone)]
+struct BrokerSession {
+    node: String,
+    outgoing: mpsc::Sender<Vec<u8>>,
+}
+
+impl BrokerSession {
+    fn send_frame(&self, frame: Vec<u8>) {
+        self.outgoing.try_send(frame).ok();
+    }
+
+    /// Sends a frame without a body.
+    fn respond(&self, head: &str) {
+        self.send_frame(format!("{head}\n\n\0").into());
+    }
 }
 
 struct Subscription {
     session: u64,
     request: Frame,
     unacked: BTreeMap<u64, Frame>,
+}
+
+impl Subscription {
+    /// Whether the subscription can receive another message from `queue`.
+    fn has_credit_for(&self, queue: &str) -> bool {
+        if self.request.header("destination") != queue {
+            return false;
+        }
+
+        let prefetch: usize = self.request.header("prefetch-count").parse().unwrap();
+        self.unacked.len() < prefetch
+    }
 }
 
 /// A frame from a client. Its header values stay escaped.
@@ -65,17 +93,27 @@ struct Frame {
 }
 
 impl Frame {
-    async fn read(from: &mut (impl AsyncBufRead + Unpin)) -> Option<Self> {
-        let (mut lines, mut headers) = (from.lines(), BTreeMap::new());
+    /// Returns `None` once the connection has ended. A heartbeat is a frame with an empty command.
+    async fn read(reader: &mut (impl AsyncBufRead + Unpin)) -> Option<Self> {
+        let mut lines = reader.lines();
         let command = lines.next_line().await.ok()??;
-        while !command.is_empty()
-            && let Some((name, value)) = lines.next_line().await.ok()??.split_once(':')
-        {
+        if command.is_empty() {
+            return Some(Self { command, headers: BTreeMap::new(), body: Vec::new(), at: Instant::now() });
+        }
+
+        let mut headers = BTreeMap::new();
+        loop {
+            let line = lines.next_line().await.ok()??;
+            let Some((name, value)) = line.split_once(':') else { break };
             headers.entry(name.to_owned()).or_insert_with(|| value.to_owned());
         }
-        let mut body = vec![0; headers.get("content-length").map_or(0, |it| it.parse().unwrap())];
-        from.read_exact(&mut body).await.ok()?;
-        assert!(command.is_empty() || from.read_u8().await.ok()? == 0);
+
+        let body_length = headers.get("content-length").map_or(0, |length| length.parse().unwrap());
+        let mut body = vec![0; body_length];
+        reader.read_exact(&mut body).await.ok()?;
+        let terminator = reader.read_u8().await.ok()?;
+        assert_eq!(terminator, 0);
+
         Some(Self { command, headers, body, at: Instant::now() })
     }
 
@@ -84,11 +122,9 @@ impl Frame {
     }
 
     fn as_message(&self, id: u64, subscription: &str) -> Vec<u8> {
-        let headers = self.headers.iter().flat_map(|(name, value)| [name, ":", value, "\n"]);
-        let head = format!(
-            "MESSAGE\nmessage-id:{id}\nack:{id}\nsubscription:{subscription}\n{}\n",
-            String::from_iter(headers)
-        );
+        let headers: String =
+            self.headers.iter().flat_map(|(name, value)| [name, ":", value, "\n"]).collect();
+        let head = format!("MESSAGE\nmessage-id:{id}\nack:{id}\nsubscription:{subscription}\n{headers}\n");
         [head.as_bytes(), &self.body, b"\0"].concat()
     }
 }
@@ -96,12 +132,8 @@ impl Frame {
 impl Broker {
     /// The number of metrics that are waiting for a subscriber.
     pub(super) fn queued_lines(&self) -> usize {
-        self.queues
-            .get(DATA_QUEUE)
-            .into_iter()
-            .flatten()
-            .filter_map(|it| it.header("packetboat-count").parse::<usize>().ok())
-            .sum()
+        let Some(queue) = self.queues.get(DATA_QUEUE) else { return 0 };
+        queue.iter().filter_map(|message| message.header("packetboat-count").parse::<usize>().ok()).sum()
     }
 
     /// Deletes the queued messages of all queues.
@@ -112,9 +144,11 @@ impl Broker {
     /// Publishes the reply `json` to `agent`, as any user of the broker could.
     pub(super) fn forge_reply(&mut self, agent: &str, json: &str) {
         let body = zstd::bulk::compress(json.as_bytes(), 1).unwrap();
-        let headers =
-            [("destination", reply_queue("sim", agent)), ("content-length", body.len().to_string())];
-        let headers = headers.map(|(name, value)| (name.to_owned(), value)).into();
+        let headers = BTreeMap::from([
+            ("destination".to_owned(), reply_queue("sim", agent)),
+            ("content-length".to_owned(), body.len().to_string()),
+        ]);
+
         self.publish(Frame { command: "SEND".to_owned(), headers, body, at: Instant::now() }, true);
         self.dispatch();
     }
@@ -122,9 +156,11 @@ impl Broker {
     /// Closes the sessions of `node`, and rejects new ones until [`Self::restore`].
     pub(super) fn cut(&mut self, node: &str) {
         self.unreachable.insert(node.to_owned());
-        for session in Vec::from_iter(self.sessions.iter().filter(|(_, it)| it.0 == node).map(|(id, _)| *id))
-        {
-            self.close(session);
+
+        let session_ids: Vec<u64> =
+            self.sessions.iter().filter(|(_, session)| session.node == node).map(|(&id, _)| id).collect();
+        for session_id in session_ids {
+            self.close(session_id);
         }
     }
 
@@ -132,90 +168,110 @@ impl Broker {
         self.unreachable.clear();
     }
 
-    fn close(&mut self, session: u64) {
-        self.sessions.remove(&session);
-        self.unsubscribe(|it| it.session == session);
+    fn close(&mut self, session_id: u64) {
+        self.sessions.remove(&session_id);
+        self.unsubscribe(|subscription| subscription.session == session_id);
     }
 
-    fn unsubscribe(&mut self, is_ended: impl Fn(&Subscription) -> bool) {
-        let ended: VecDeque<_>;
-        (ended, self.subscriptions) = self.subscriptions.drain(..).partition(is_ended);
-        for message in BTreeMap::from_iter(ended.into_iter().flat_map(|it| it.unacked)).into_values().rev() {
-            let queue = self.queues.entry(message.header("destination").to_owned()).or_default();
-            queue.insert(if self.behaviour.requeues_at_back { queue.len() } else { 0 }, message);
+    /// Removes the matching subscriptions, and requeues their unacknowledged messages.
+    fn unsubscribe(&mut self, should_remove: impl Fn(&Subscription) -> bool) {
+        let mut unacked_messages = BTreeMap::new();
+        for subscription in std::mem::take(&mut self.subscriptions) {
+            if should_remove(&subscription) {
+                unacked_messages.extend(subscription.unacked);
+            } else {
+                self.subscriptions.push_back(subscription);
+            }
         }
+
+        for message in unacked_messages.into_values().rev() {
+            let queue = self.queues.entry(message.header("destination").to_owned()).or_default();
+            if self.behaviour.requeues_at_back {
+                queue.push_back(message);
+            } else {
+                queue.push_front(message);
+            }
+        }
+
         self.dispatch();
     }
 
-    fn handle(&mut self, session: u64, mut frame: Frame) {
-        let Some((node, out)) = self.sessions.get(&session).cloned() else { return };
-        let respond = |text: &str| drop(out.try_send(format!("{text}\n\n\0").into()));
-        let (receipt, is_reply) =
-            (frame.headers.remove("receipt"), frame.header("destination").contains(".acks."));
-        match &*frame.command {
-            _ if is_reply && self.behaviour.forbidden.contains(&node) => {
-                respond("ERROR\nmessage:ACCESS_REFUSED")
-            }
-            "CONNECT" => respond("CONNECTED\nversion:1.2\nserver:simulated"),
-            "SEND"
-                if self
-                    .behaviour
-                    .without_reply_queue
-                    .is_some_and(|agent| frame.header("destination").ends_with(agent)) =>
-            {
-                return;
-            }
+    fn handle(&mut self, session_id: u64, mut frame: Frame) {
+        let Some(session) = self.sessions.get(&session_id).cloned() else { return };
+        let receipt = frame.headers.remove("receipt");
+
+        let destination = frame.header("destination");
+        let is_reply = destination.contains(".acks.");
+        let is_forbidden = is_reply && self.behaviour.forbidden.contains(&session.node);
+        let is_queue_missing =
+            self.behaviour.without_reply_queue.is_some_and(|agent| destination.ends_with(agent));
+
+        match frame.command.as_str() {
+            _ if is_forbidden => session.respond("ERROR\nmessage:ACCESS_REFUSED"),
+            "CONNECT" => session.respond("CONNECTED\nversion:1.2\nserver:simulated"),
+            "SEND" if is_queue_missing => return,
             "SEND" => self.publish(frame, is_reply),
             "SUBSCRIBE" => self.subscriptions.push_back(Subscription {
-                session,
+                session: session_id,
                 request: frame,
                 unacked: BTreeMap::new(),
             }),
-            "UNSUBSCRIBE" => {
-                self.unsubscribe(|it| it.session == session && it.request.header("id") == frame.header("id"))
+            "UNSUBSCRIBE" => self.unsubscribe(|subscription| {
+                subscription.session == session_id && subscription.request.header("id") == frame.header("id")
+            }),
+            "ACK" => {
+                let message_id: u64 = frame.header("id").parse().unwrap();
+                for subscription in &mut self.subscriptions {
+                    subscription.unacked.remove(&message_id);
+                }
             }
-            "ACK" => self
-                .subscriptions
-                .iter_mut()
-                .for_each(|it| drop(it.unacked.remove(&frame.header("id").parse().unwrap()))),
             _ => {}
         }
-        receipt.iter().for_each(|id| respond(&format!("RECEIPT\nreceipt-id:{id}")));
+
+        if let Some(id) = receipt {
+            session.respond(&format!("RECEIPT\nreceipt-id:{id}"));
+        }
         self.dispatch();
     }
 
     fn publish(&mut self, message: Frame, is_reply: bool) {
-        let Behaviour { has_priorities, reorders, stolen_percent, lost_replies_percent, .. } = self.behaviour;
-        if fastrand::u8(..100) < if is_reply { lost_replies_percent } else { stolen_percent } {
+        let behaviour = &self.behaviour;
+        let loss_percent = if is_reply { behaviour.lost_replies_percent } else { behaviour.stolen_percent };
+        if fastrand::u8(..100) < loss_percent {
             return;
         }
+
         let queue = self.queues.entry(message.header("destination").to_owned()).or_default();
-        let is_overtaken = |it: &&Frame| has_priorities && it.header("priority") < message.header("priority");
-        let overtaken = queue.iter().rev().take_while(is_overtaken).count();
-        let overtaken = overtaken + if reorders && !has_priorities { fastrand::usize(..2) } else { 0 };
-        queue.insert(queue.len().saturating_sub(overtaken), message);
+        let overtaken_count = if behaviour.has_priorities {
+            let priority = message.header("priority");
+            queue.iter().rev().take_while(|other| other.header("priority") < priority).count()
+        } else if behaviour.reorders {
+            fastrand::usize(..2)
+        } else {
+            0
+        };
+        queue.insert(queue.len().saturating_sub(overtaken_count), message);
     }
 
     /// Hands messages to the subscriptions in turn, up to their prefetch.
     fn dispatch(&mut self) {
         for (name, queue) in &mut self.queues {
-            while queue.front().zip(self.behaviour.ttl).is_some_and(|(it, ttl)| it.at.elapsed() > ttl) {
-                queue.pop_front();
+            if let Some(ttl) = self.behaviour.ttl {
+                while queue.front().is_some_and(|message| message.at.elapsed() > ttl) {
+                    queue.pop_front();
+                }
             }
-            let has_credit = |it: &Subscription| {
-                it.request.header("destination") == name
-                    && it.unacked.len() < it.request.header("prefetch-count").parse().unwrap()
-            };
-            while let Some(next) = self.subscriptions.iter().position(has_credit)
-                && let Some(message) = queue.pop_front()
+
+            while let Some(index) =
+                self.subscriptions.iter().position(|subscription| subscription.has_credit_for(name))
             {
-                let mut subscription = self.subscriptions.remove(next).unwrap();
+                let Some(message) = queue.pop_front() else { break };
+                let mut subscription = self.subscriptions.remove(index).unwrap();
+
                 self.last_id += 1;
-                drop(
-                    self.sessions[&subscription.session]
-                        .1
-                        .try_send(message.as_message(self.last_id, subscription.request.header("id"))),
-                );
+                let frame = message.as_message(self.last_id, subscription.request.header("id"));
+                self.sessions[&subscription.session].send_frame(frame);
+
                 subscription.unacked.insert(self.last_id, message);
                 self.subscriptions.push_back(subscription);
             }
@@ -233,28 +289,33 @@ pub(super) struct Dialler {
 
 impl Dialler {
     async fn serve(self, stream: DuplexStream) {
-        let ((from, mut to), (out, mut frames)) = (tokio::io::split(stream), mpsc::channel(1_000_000));
-        let (mut from, session) = (BufReader::new(from), fastrand::u64(..));
+        let (reader, mut writer) = tokio::io::split(stream);
+        let (outgoing, mut frames) = mpsc::channel(1_000_000);
+        let mut reader = BufReader::new(reader);
+
+        let session_id = fastrand::u64(..);
         if self.broker.lock().unreachable.contains(&self.node) {
             return;
         }
-        self.broker.lock().sessions.insert(session, (self.node, out));
-        let reading = async {
-            while let Some(frame) = Frame::read(&mut from).await {
-                self.broker.lock().handle(session, frame);
+        self.broker.lock().sessions.insert(session_id, BrokerSession { node: self.node, outgoing });
+
+        let read_loop = async {
+            while let Some(frame) = Frame::read(&mut reader).await {
+                self.broker.lock().handle(session_id, frame);
             }
         };
-        let writing = async {
+        let write_loop = async {
             while let Some(frame) = frames.recv().await {
-                to.write_all(&frame).await.ok();
+                writer.write_all(&frame).await.ok();
             }
         };
         tokio::select! {
             biased;
-            () = writing => {}
-            () = reading => {}
+            () = write_loop => {}
+            () = read_loop => {}
         }
-        self.broker.lock().close(session);
+
+        self.broker.lock().close(session_id);
     }
 }
 
@@ -263,8 +324,8 @@ impl Connect for Dialler {
     type Error = HandshakeError;
 
     async fn connect(&mut self) -> Result<Self::Session, HandshakeError> {
-        let [near, far] = self.path.pipe();
-        spawn_local(self.clone().serve(far));
-        log_in(near, &self.node).await
+        let [client_stream, server_stream] = self.path.pipe();
+        spawn_local(self.clone().serve(server_stream));
+        log_in(client_stream, &self.node).await
     }
 }

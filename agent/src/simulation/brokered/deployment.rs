@@ -1,7 +1,7 @@
 //! Runs the sites, the broker, the consumers and Graphite second by second, and checks the watermarks on the way.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::ops::Range;
+use std::ops::{Range, RangeInclusive};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
@@ -18,11 +18,11 @@ use super::broker::{Behaviour, Broker, Dialler};
 use super::node::{Host, Node};
 use crate::delivery::replay::state::{DatabaseRestart, ReplayState, RestartState};
 use crate::delivery::watermark::{Saved, Unverified, WatermarkTracker};
-use crate::simulation::SECOND;
-use crate::simulation::graphite::{incompressible_sample, sample};
+use crate::simulation::graphite::{Ledger, incompressible_sample, sample};
 use crate::simulation::mesh::BEGIN_MS;
 use crate::simulation::network::{FIRST_PORT, World};
 use crate::simulation::scenario::Scenario;
+use crate::simulation::{SECOND, create_spool_dir};
 
 pub(super) const SITES: [&str; 2] = ["us", "asia"];
 pub(super) const CONSUMERS: [&str; 2] = ["c1", "c2"];
@@ -30,6 +30,13 @@ pub(super) const NODES: [&str; 4] = ["c1", "c2", "us", "asia"];
 pub(super) const LARGE_SPOOL: u64 = 32 << 20;
 /// Space for about 30,000 lines with random names.
 pub(super) const SMALL_SPOOL: u64 = 1 << 20;
+const MAX_BATCH_LINES: usize = 1000;
+/// The one-way latency between a consumer and the broker.
+const LAN_LATENCY: Duration = Duration::from_millis(1);
+/// The one-way latency between a site and the broker.
+const WAN_LATENCY: Duration = Duration::from_millis(50);
+const WATERMARK_UPDATE_INTERVAL_SECONDS: u32 = 10;
+const WATERMARK_SAVE_INTERVAL_SECONDS: u32 = 60;
 
 #[derive(Debug, Clone)]
 pub(super) struct Settings {
@@ -46,6 +53,14 @@ pub(super) struct Settings {
     pub(super) broker: Behaviour,
 }
 
+/// A batch that a site has accepted, and that Graphite has not read completely.
+#[derive(Debug, PartialEq)]
+struct UnreadBatch {
+    site: &'static str,
+    accepted_at: Wall,
+    line_numbers: Range<usize>,
+}
+
 pub(super) struct Deployment {
     /// Changes apply to each node when it starts or reloads.
     pub(super) settings: Settings,
@@ -53,8 +68,7 @@ pub(super) struct Deployment {
     broker: Arc<Mutex<Broker>>,
     hosts: BTreeMap<&'static str, Host>,
     running: BTreeMap<&'static str, Node>,
-    /// The batches that Graphite has not read: their site, accept time and line numbers.
-    unread: VecDeque<(&'static str, Wall, Range<usize>)>,
+    unread: VecDeque<UnreadBatch>,
     accepted: usize,
     /// The sites whose spools have been full while they were accepting metrics.
     overflowed: BTreeSet<&'static str>,
@@ -67,34 +81,39 @@ pub(super) struct Deployment {
 
 impl Deployment {
     pub(super) fn start(settings: Settings) -> Self {
-        let dir = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).unwrap();
+        let dir = create_spool_dir();
+        let now_ms = Arc::new(AtomicI64::new(BEGIN_MS));
         let graphite = World::start(&Scenario { rate: settings.graphite_rate, ..Scenario::default() });
-        let [lan, wan] = [1, 50]
-            .map(|ms| World::start(&Scenario { delay: Duration::from_millis(ms), ..Scenario::default() }));
-        let (now_ms, broker) = (Arc::new(AtomicI64::new(BEGIN_MS)), Arc::<Mutex<Broker>>::default());
+        let lan = World::start(&Scenario { delay: LAN_LATENCY, ..Scenario::default() });
+        let wan = World::start(&Scenario { delay: WAN_LATENCY, ..Scenario::default() });
+
+        let broker = Arc::new(Mutex::new(Broker::default()));
         broker.lock().behaviour = settings.broker.clone();
-        let host = |name: &str| Host {
-            dialler: Dialler {
-                broker: Arc::clone(&broker),
-                path: if SITES.contains(&name) { &wan } else { &lan }.clone(),
-                node: name.to_owned(),
-            },
-            graphite: graphite.clone(),
-            clock: Clock::manual(Arc::clone(&now_ms)),
-            dir: dir.path().join(name),
-            spool_bytes: if SITES.contains(&name) { settings.spool_bytes } else { LARGE_SPOOL },
-            saved: Saved::default(),
-            replay_state: ReplayState::default(),
-        };
-        let (hosts, (running, unread)) = (NODES.map(|name| (name, host(name))).into(), Default::default());
+
+        let mut hosts = BTreeMap::new();
+        for name in NODES {
+            let is_site = SITES.contains(&name);
+            let path = if is_site { wan.clone() } else { lan.clone() };
+            let host = Host {
+                dialler: Dialler { broker: Arc::clone(&broker), path, node: name.to_owned() },
+                graphite: graphite.clone(),
+                clock: Clock::manual(Arc::clone(&now_ms)),
+                dir: dir.path().join(name),
+                spool_bytes: if is_site { settings.spool_bytes } else { LARGE_SPOOL },
+                saved: Saved::default(),
+                replay_state: ReplayState::default(),
+            };
+            hosts.insert(name, host);
+        }
+
         let mut deployment = Self {
             has_always_had_acks: settings.has_acks,
             settings,
             graphite,
             broker,
             hosts,
-            running,
-            unread,
+            running: BTreeMap::new(),
+            unread: VecDeque::new(),
             accepted: 0,
             overflowed: BTreeSet::new(),
             now_ms,
@@ -110,14 +129,15 @@ impl Deployment {
         let Settings { has_acks, keys, .. } = self.settings;
         let acks = if has_acks { "end-to-end" } else { "broker" };
         let agents =
-            SITES.map(|it| format!("{it}: {{ host: {it}, forward: {{ to: eu, {keys} }} }}")).join(", ");
+            SITES.map(|name| format!("{name}: {{ host: {name}, forward: {{ to: eu, {keys} }} }}")).join(", ");
         let consumers = CONSUMERS
-            .map(|it| format!("{it}: {{ host: {it}, from: eu, graphite: ['127.0.0.1:{FIRST_PORT}'] }}"))
+            .map(|name| format!("{name}: {{ host: {name}, from: eu, graphite: ['127.0.0.1:{FIRST_PORT}'] }}"))
             .join(", ");
+
         let text = format!(
             "mesh: sim\nbrokers: {{ eu: {{ urls: [stomp://eu], acks: {acks} }} }}\nagents: {{ {agents} }}\nconsumers: {{ {consumers} }}"
         );
-        Topology::parse(&text).unwrap_or_else(|faults| panic!("{text}\n{faults}"))
+        Topology::parse(&text).unwrap_or_else(|errors| panic!("{text}\n{errors}"))
     }
 
     pub(super) fn broker(&self) -> MutexGuard<'_, Broker> {
@@ -150,9 +170,11 @@ impl Deployment {
     pub(super) async fn stop(&mut self, name: &str) {
         let Some(node) = self.running.get_mut(name) else { return };
         node.stop_jobs().await;
+
         node.updater.load_last_records().await;
         self.hosts.get_mut(name).unwrap().saved = node.delivery.watermarks.for_file();
         self.exchange_records();
+
         self.kill(name).await;
         self.hosts.get_mut(name).unwrap().replay_state.has_stopped_cleanly = true;
     }
@@ -174,19 +196,28 @@ impl Deployment {
 
     /// Commits `lines` at a site, as far as it accepts them.
     pub(super) async fn accept(&mut self, site: usize, lines: usize) {
-        let Some(Node { spool, is_draining: false, .. }) = self.running.get(SITES[site]) else { return };
+        let Some(node) = self.running.get(SITES[site]) else { return };
+        if node.is_draining {
+            return;
+        }
+
+        let spool = &node.spool;
         let is_small = self.settings.spool_bytes == SMALL_SPOOL;
-        let line = if is_small { incompressible_sample } else { sample };
+        let format_line = if is_small { incompressible_sample } else { sample };
         let now = self.now();
 
         let end = self.accepted + lines;
         while self.accepted < end && !spool.full().all() {
-            let numbers = self.accepted..end.min(self.accepted + 1000);
-            let raw = String::from_iter(numbers.clone().map(|number| line(site, number))).into_bytes();
-            let lines = numbers.len().try_into().unwrap();
-            let batch = RawBatch { raw, lines, accepted_at: Period::at(now), ..RawBatch::default() };
-            self.accepted = numbers.end;
-            self.unread.push_back((SITES[site], now, numbers));
+            let line_numbers = self.accepted..end.min(self.accepted + MAX_BATCH_LINES);
+            let text: String = line_numbers.clone().map(|number| format_line(site, number)).collect();
+            let batch = RawBatch {
+                raw: text.into_bytes(),
+                lines: line_numbers.len().try_into().unwrap(),
+                accepted_at: Period::at(now),
+                ..RawBatch::default()
+            };
+            self.accepted = line_numbers.end;
+            self.unread.push_back(UnreadBatch { site: SITES[site], accepted_at: now, line_numbers });
 
             spool.write(batch.seal(0)).await.unwrap();
 
@@ -221,20 +252,25 @@ impl Deployment {
             let (report, unverified) = node.spool.read(read).await.unwrap();
             let link = &report.links[0];
 
-            let lost = report.dropped[&DropReason::AtBroker].lines;
-            let evicted = link.evicted_lines + lost + unverified.iter().map(|range| range.lines).sum::<i64>();
+            let lost_lines = report.dropped[&DropReason::AtBroker].lines;
+            let unverified_lines: i64 = unverified.iter().map(|range| range.lines).sum();
+            let evicted_lines = link.evicted_lines + lost_lines + unverified_lines;
             assert!(
-                evicted == 0 || self.overflowed.contains(site),
+                evicted_lines == 0 || self.overflowed.contains(site),
                 "{site} evicted without overflow: {report:?}"
             );
 
-            let lines =
-                self.unread.iter().filter(|(of, ..)| *of == site).flat_map(|(.., lines)| lines.clone());
-            let unread = self.graphite.ledger(|ledger| lines.filter(|&line| !ledger.has(line)).count());
-            let undelivered = link.backlog.lines + link.unacknowledged.lines + evicted;
+            let numbers = self
+                .unread
+                .iter()
+                .filter(|batch| batch.site == site)
+                .flat_map(|batch| batch.line_numbers.clone());
+            let unread_lines =
+                self.graphite.ledger(|ledger| numbers.filter(|&number| !ledger.has(number)).count());
+            let undelivered_lines = link.backlog.lines + link.unacknowledged.lines + evicted_lines;
             assert!(
-                unread <= usize::try_from(undelivered).unwrap(),
-                "{site} has {unread} unread: {report:?}"
+                unread_lines <= usize::try_from(undelivered_lines).unwrap(),
+                "{site} has {unread_lines} unread: {report:?}"
             );
         }
     }
@@ -245,22 +281,18 @@ impl Deployment {
             for site in 0..SITES.len() {
                 self.accept(site, self.settings.site_rate).await;
             }
-            let elapsed = SECOND * u32::try_from(self.began.elapsed().as_secs() + 1).unwrap();
-            sleep_until(self.began + elapsed).await;
-            self.now_ms.store((Wall(BEGIN_MS) + elapsed).0, Ordering::Relaxed);
-            self.seconds += 1;
-            for node in self.running.values() {
-                node.spool.tick().await.unwrap();
-            }
-            self.graphite
-                .ledger(|ledger| self.unread.retain(|(.., lines)| !lines.clone().all(|it| ledger.has(it))));
+
+            self.advance_to_next_second().await;
+            self.forget_read_batches();
             tracing::debug!(
                 unread = self.unread(),
                 queued = self.broker().queued_lines(),
                 duplicates = self.duplicates()
             );
-            if self.seconds % 10 == 1 {
+
+            if self.seconds % WATERMARK_UPDATE_INTERVAL_SECONDS == 1 {
                 self.update_watermarks().await;
+                self.check_watermarks().await;
                 if self.has_always_had_acks {
                     self.check_undelivered().await;
                 }
@@ -268,56 +300,90 @@ impl Deployment {
         }
     }
 
-    fn consumers(&self) -> impl Iterator<Item = &WatermarkTracker> {
-        CONSUMERS.iter().filter_map(|name| Some(&self.running.get(name)?.delivery.watermarks))
-    }
+    async fn advance_to_next_second(&mut self) {
+        let elapsed = SECOND * u32::try_from(self.began.elapsed().as_secs() + 1).unwrap();
+        sleep_until(self.began + elapsed).await;
+        self.now_ms.store((Wall(BEGIN_MS) + elapsed).0, Ordering::Relaxed);
+        self.seconds += 1;
 
-    fn exchange_records(&self) {
-        for own in self.consumers() {
-            let other = own.plan().competitors[0].name.clone();
-            let reached = self.running.get(&*other).filter(|_| self.settings.consumers_meet);
-            reached.inspect(|it| own.learn(it.delivery.watermarks.for_competitors(), self.now()));
-            own.set_unasked(reached.is_none().then(|| (other, "no route".to_owned())).into_iter().collect());
+        for node in self.running.values() {
+            node.spool.tick().await.unwrap();
         }
     }
 
-    /// Updates the watermarks, and checks that none has passed an unread batch that no node reports (I30).
+    fn forget_read_batches(&mut self) {
+        self.graphite.ledger(|ledger| {
+            self.unread.retain(|batch| batch.line_numbers.clone().any(|number| !ledger.has(number)));
+        });
+    }
+
+    /// Stops expecting the batches that `site` accepted during `period`.
+    fn forget_batches(&mut self, site: &str, period: RangeInclusive<Wall>) {
+        self.unread.retain(|batch| batch.site != site || !period.contains(&batch.accepted_at));
+    }
+
+    fn consumers(&self) -> impl Iterator<Item = &WatermarkTracker> {
+        CONSUMERS.iter().filter_map(|name| self.running.get(name)).map(|node| &node.delivery.watermarks)
+    }
+
+    /// Lets each running consumer query its competitor.
+    fn exchange_records(&self) {
+        for tracker in self.consumers() {
+            let competitor_name = tracker.plan().competitors[0].name.clone();
+            match self.running.get(&*competitor_name) {
+                Some(competitor) if self.settings.consumers_meet => {
+                    tracker.learn(competitor.delivery.watermarks.for_competitors(), self.now());
+                    tracker.set_unasked(Default::default());
+                }
+                _ => tracker.set_unasked([(competitor_name, "no route".to_owned())].into()),
+            }
+        }
+    }
+
     async fn update_watermarks(&mut self) {
         for name in NODES {
             self.exchange_records();
+
             let Some(node) = self.running.get_mut(name) else { continue };
             node.updater.round().await;
-            if self.seconds % 60 == 1 {
+            if self.seconds % WATERMARK_SAVE_INTERVAL_SECONDS == 1 {
                 self.hosts.get_mut(name).unwrap().saved = node.delivery.watermarks.for_file();
             }
         }
-        let lost = self
-            .losses()
-            .await
-            .into_iter()
-            .map(|it| (it.site.unwrap(), it.accepted_first_ms..=it.accepted_last_ms));
-        for (site, period) in
-            lost.chain(self.unverified().into_iter().map(|it| (it.node, it.first_ms..=it.last_ms)))
-        {
-            self.unread.retain(|(of, at, _)| *of != site || !period.contains(at));
+    }
+
+    /// Checks that no watermark has passed an unread batch, unless a node reports it as lost or unverified (I30).
+    async fn check_watermarks(&mut self) {
+        for loss in self.losses().await {
+            self.forget_batches(&loss.site.unwrap(), loss.accepted_first_ms..=loss.accepted_last_ms);
         }
-        for shown in self.consumers().flat_map(|it| it.shown(self.now())) {
-            let passed =
-                self.unread.iter().find(|(site, at, _)| *site == shown.origin && Some(*at) < shown.until_ms);
-            assert_eq!(passed, None, "the watermark is early: {shown:?}");
+        for range in self.unverified() {
+            self.forget_batches(&range.node, range.first_ms..=range.last_ms);
+        }
+
+        for watermark in self.consumers().flat_map(|tracker| tracker.shown(self.now())) {
+            let Some(complete_until) = watermark.until_ms else { continue };
+            let skipped_batch = self
+                .unread
+                .iter()
+                .find(|batch| batch.site == watermark.origin && batch.accepted_at < complete_until);
+            assert_eq!(skipped_batch, None, "the watermark is early: {watermark:?}");
         }
     }
 
     /// Runs until the watermarks of all running consumers have passed the present, for at most `seconds`.
     pub(super) async fn catch_up(&mut self, seconds: u32) {
-        let began = self.now();
+        let started_at = self.now();
         loop {
-            let late =
-                self.consumers().flat_map(|it| it.shown(self.now())).find(|it| it.until_ms <= Some(began));
-            let Some(late) = late else { return };
+            let late_watermark = self
+                .consumers()
+                .flat_map(|tracker| tracker.shown(self.now()))
+                .find(|watermark| watermark.until_ms.is_none_or(|time| time <= started_at));
+            let Some(late_watermark) = late_watermark else { return };
+
             assert!(
-                self.now().since(began) < SECOND * seconds,
-                "{late:?} with {} unread: {:?}",
+                self.now().since(started_at) < SECOND * seconds,
+                "{late_watermark:?} with {} unread: {:?}",
                 self.unread(),
                 self.links().await
             );
@@ -327,14 +393,14 @@ impl Deployment {
 
     /// The age of the oldest unread batch that was accepted at `since` or later.
     pub(super) fn lag(&self, since: Wall) -> Duration {
-        self.unread
-            .iter()
-            .find(|(_, at, _)| *at >= since)
-            .map_or(Duration::ZERO, |(_, at, _)| self.now().since(*at))
+        match self.unread.iter().find(|batch| batch.accepted_at >= since) {
+            Some(batch) => self.now().since(batch.accepted_at),
+            None => Duration::ZERO,
+        }
     }
 
     pub(super) fn unread(&self) -> usize {
-        self.accepted - self.graphite.ledger(|it| it.distinct)
+        self.accepted - self.graphite.ledger(|ledger| ledger.distinct)
     }
 
     pub(super) fn accepted(&self) -> usize {
@@ -357,11 +423,12 @@ impl Deployment {
             assert!(self.now() < deadline, "{:?}", self.restarts());
             self.run(1).await;
         }
+
         self.restarts().iter().all(|restart| restart.state == RestartState::Replayed)
     }
 
     pub(super) fn duplicates(&self) -> usize {
-        self.graphite.ledger(|it| it.read - it.distinct)
+        self.graphite.ledger(Ledger::duplicates)
     }
 
     pub(super) async fn links(&self) -> Vec<LinkReport> {
@@ -385,13 +452,14 @@ impl Deployment {
     }
 
     pub(super) fn unverified(&self) -> Vec<Unverified> {
-        Unverified::merged(self.running.values().flat_map(|it| it.delivery.watermarks.unverified()))
+        Unverified::merged(self.running.values().flat_map(|node| node.delivery.watermarks.unverified()))
     }
 
     /// Stops the traffic, and checks that within `seconds` Graphite has everything and the sites retain nothing.
     pub(super) async fn finish(&mut self, seconds: u32) {
         self.settings.site_rate = 0;
         self.catch_up(seconds).await;
+
         assert_eq!((self.unread(), self.losses().await, self.unverified()), (0, vec![], vec![]));
         for link in self.links().await {
             assert_eq!(
@@ -406,8 +474,12 @@ impl Deployment {
         self.settings.site_rate = 0;
         self.catch_up(seconds).await;
 
-        let lost: i64 = self.losses().await.iter().map(|loss| loss.lines).sum();
-        let unverified: u64 = self.unverified().iter().filter_map(|range| range.metrics).sum();
-        assert!(self.unread() as u64 <= lost.unsigned_abs() + unverified, "{} unread", self.unread());
+        let lost_lines: i64 = self.losses().await.iter().map(|loss| loss.lines).sum();
+        let unverified_lines: u64 = self.unverified().iter().filter_map(|range| range.metrics).sum();
+        assert!(
+            self.unread() as u64 <= lost_lines.unsigned_abs() + unverified_lines,
+            "{} unread",
+            self.unread()
+        );
     }
 }

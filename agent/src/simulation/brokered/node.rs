@@ -9,7 +9,7 @@ use forwarder::{Clock, Epoch, LinkWatch, Pace};
 use spool::{LinkIndex, Spool, SpoolConfig, SpoolHandle};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
-use topology::model::{Mesh, reply_queue};
+use topology::model::{Consumer, Mesh, reply_queue};
 
 use super::broker::Dialler;
 use crate::delivery::DeliveryState;
@@ -55,8 +55,11 @@ pub(super) struct Node {
 
 fn setup(mesh: &Mesh, host: &Host) -> Setup {
     let name = &host.dialler.node;
-    let mut setup =
-        Setup::of_agent(mesh, name).or_else(|_| Setup::of_consumer(mesh, name, host.dir.clone())).unwrap();
+    let mut setup = match Setup::of_agent(mesh, name) {
+        Ok(setup) => setup,
+        Err(_) => Setup::of_consumer(mesh, name, host.dir.clone()).unwrap(),
+    };
+
     setup.spool =
         SpoolConfig { dir: host.dir.clone(), max_size_bytes: Some(host.spool_bytes), ..setup.spool };
     setup
@@ -64,14 +67,18 @@ fn setup(mesh: &Mesh, host: &Host) -> Setup {
 
 impl Node {
     pub(super) fn start(host: Host, mesh: &Mesh) -> Self {
-        let (Host { clock, saved, replay_state, .. }, metrics) =
-            (host.clone(), Arc::new(Metrics::new().unwrap()));
+        let Host { clock, saved: watermark_snapshot, replay_state, .. } = host.clone();
+        let metrics = Arc::new(Metrics::new().unwrap());
+
         let epoch = Epoch(fastrand::u128(..).to_be_bytes());
         let spool = Spool::open_with_epoch(setup(mesh, &host).spool, clock.now(), epoch).unwrap();
         let (spool, thread) = SpoolHandle::new(spool, Arc::clone(&metrics), clock.clone());
-        let (mut background, delivery) = (JoinSet::new(), DeliveryState::default());
+
+        let delivery = DeliveryState::default();
+        let mut background = JoinSet::new();
         background.spawn_local(async { thread.run_here().await.unwrap() });
         background.spawn_local(delivery.replays.clone().run(spool.clone(), clock.clone()));
+
         let mut node = Self {
             host,
             updater: WatermarkUpdater::new(&delivery, spool.clone(), clock.clone()),
@@ -83,76 +90,97 @@ impl Node {
             jobs: JoinSet::new(),
             stop: CancellationToken::new(),
         };
+
         node.start_jobs(mesh);
-        node.delivery.watermarks.restore(saved, clock.now());
+        node.delivery.watermarks.restore(watermark_snapshot, clock.now());
         node.delivery.replays.restore(replay_state, None, clock.now());
         node
     }
 
     fn start_jobs(&mut self, mesh: &Mesh) {
-        let Host { dialler, graphite, clock, .. } = self.host.clone();
-        let (node, acks, stop) = (dialler.node.clone(), self.delivery.acks.clone(), self.stop.clone());
-        let (spool, intake, delivery) = (self.spool.clone(), self.intake.clone(), self.delivery.clone());
-        let acknowledged = mesh.view(&node).acknowledged;
+        let name = &self.host.dialler.node;
+        let acked_brokers = mesh.view(name).acknowledged;
         let setup = setup(mesh, &self.host);
-        delivery.watermarks.follow(setup.watermarks);
-        delivery.replays.reconfigure(setup.replays);
-        acks.follow(&acknowledged);
-        let watch = LinkWatch::new(&node, clock.clone(), intake.metrics().link_observer("eu", "node"));
-        if let Ok(consumer) = mesh.consumer(&node).cloned() {
-            let consuming = Consuming {
-                neighbours: Neighbours::none(),
-                mesh: mesh.name.clone(),
-                consumer,
-                intake,
-                delivery,
-                written: Default::default(),
-                clock,
-            };
-            self.jobs.spawn_local(consume(consuming, dialler, graphite, watch, stop));
+        self.delivery.watermarks.follow(setup.watermarks);
+        self.delivery.replays.reconfigure(setup.replays);
+        self.delivery.acks.follow(&acked_brokers);
+
+        let observer = self.intake.metrics().link_observer("eu", "node");
+        let watch = LinkWatch::new(name, self.host.clock.clone(), observer);
+        if let Ok(consumer) = mesh.consumer(name) {
+            self.start_consumer(mesh, consumer.clone(), watch);
             return;
         }
-        let (link, backlog) = (mesh.agent(&node).unwrap().forward[0].clone(), LinkIndex::FIRST);
-        let acks = acknowledged.into_keys().next().map(|name| AckedLink {
-            acks,
-            broker: name.clone(),
-            name,
-            spool: spool.clone(),
-            backlog,
-            clock,
+
+        let acked_link = acked_brokers.into_keys().next().map(|broker| AckedLink {
+            acks: self.delivery.acks.clone(),
+            name: broker.clone(),
+            broker,
+            spool: self.spool.clone(),
+            backlog: LinkIndex::FIRST,
+            clock: self.host.clock.clone(),
         });
-        if let Some(AckedLink { acks, broker, spool, clock, .. }) = acks.clone() {
-            let receiver = Receiver {
-                replays: delivery.replays.clone(),
-                watermark_tracker: delivery.watermarks.clone(),
-                clock,
-                acks,
-                spool,
-                broker,
-                queue: reply_queue(&mesh.name, &node),
-                send_headers: Vec::new(),
-            };
-            let (dialler, stop) = (dialler.clone(), stop.clone());
-            self.jobs.spawn_local(async move { receiver.run(dialler, stop).await });
+        if let Some(link) = &acked_link {
+            self.start_reply_receiver(mesh, link);
         }
+        self.start_sender(mesh, acked_link, watch);
+    }
+
+    fn start_consumer(&mut self, mesh: &Mesh, consumer: Consumer, watch: LinkWatch) {
+        let task = Consuming {
+            neighbours: Neighbours::none(),
+            mesh: mesh.name.clone(),
+            consumer,
+            intake: self.intake.clone(),
+            delivery: self.delivery.clone(),
+            written: Default::default(),
+            clock: self.host.clock.clone(),
+        };
+
+        let connector = self.host.dialler.clone();
+        let graphite = self.host.graphite.clone();
+        self.jobs.spawn_local(consume(task, connector, graphite, watch, self.stop.clone()));
+    }
+
+    fn start_reply_receiver(&mut self, mesh: &Mesh, link: &AckedLink) {
+        let connector = self.host.dialler.clone();
+        let receiver = Receiver {
+            replays: self.delivery.replays.clone(),
+            watermark_tracker: self.delivery.watermarks.clone(),
+            clock: self.host.clock.clone(),
+            acks: self.delivery.acks.clone(),
+            spool: self.spool.clone(),
+            broker: link.broker.clone(),
+            queue: reply_queue(&mesh.name, &connector.node),
+            send_headers: Vec::new(),
+        };
+
+        let stop = self.stop.clone();
+        self.jobs.spawn_local(async move { receiver.run(connector, stop).await });
+    }
+
+    fn start_sender(&mut self, mesh: &Mesh, acked_link: Option<AckedLink>, watch: LinkWatch) {
+        let connector = self.host.dialler.clone();
+        let link = mesh.agent(&connector.node).unwrap().forward[0].clone();
         let sender = BacklogSender {
             mesh: mesh.name.clone(),
             destination: mesh.queue.clone(),
             pace: Pace::new(None),
             news: NewsFeed::none(),
-            watermarks: delivery.watermarks.watermarks_of(&link.name),
-            network: Arc::new(graphite),
-            observer: delivery.replays.observer(&link.name, None, &self.host.clock, || ()),
-            node,
+            watermarks: self.delivery.watermarks.watermarks_of(&link.name),
+            network: Arc::new(self.host.graphite.clone()),
+            observer: self.delivery.replays.observer(&link.name, None, &self.host.clock, || ()),
+            node: connector.node.clone(),
             link,
-            spool,
-            backlog,
-            intake,
-            acks,
+            spool: self.spool.clone(),
+            backlog: LinkIndex::FIRST,
+            intake: self.intake.clone(),
+            acks: acked_link,
             watch,
         };
-        delivery.replays.set_pace(&sender.link.name, sender.pace.clone());
-        self.jobs.spawn_local(push(sender, dialler, stop));
+
+        self.delivery.replays.set_pace(&sender.link.name, sender.pace.clone());
+        self.jobs.spawn_local(push(sender, connector, self.stop.clone()));
     }
 
     /// Stops the links gracefully.

@@ -2,19 +2,14 @@
 
 use std::time::Duration;
 
-use tokio::time::Instant;
-
 use super::deployment::{CONSUMERS, Deployment, NODES, SITES, Settings};
 use super::situations::{simulate, with_acks};
 use crate::simulation::SECOND;
-use crate::simulation::scenario::{Fault, FaultKind};
+use crate::simulation::scenario::FaultKind;
 
 /// Kills Graphite, which is back after `downtime`.
 async fn kill_graphite(mesh: &mut Deployment, downtime: Duration) {
-    mesh.graphite.plan(
-        Instant::now(),
-        Fault { kind: FaultKind::Kill, port: None, at: Duration::ZERO, lasts: downtime },
-    );
+    mesh.graphite.inject_fault(FaultKind::Kill, downtime);
     mesh.run(1).await;
 }
 
@@ -32,6 +27,7 @@ fn the_requests_of_two_consumers_merge_into_one_replay_that_delays_no_fresh_metr
             mesh.run(1).await;
             assert!(mesh.lag(restarted_at) < SECOND * 5);
         }
+
         assert!(mesh.finish_replays(30).await);
         assert_eq!((mesh.lost_in_graphite(), mesh.restarts().len()), (0, 2));
         assert!(mesh.duplicates() < 42_000, "{}", mesh.duplicates());
@@ -69,6 +65,7 @@ fn a_crash_loop_backs_off_and_loses_nothing() {
             kill_graphite(mesh, SECOND).await;
             mesh.run(19).await;
         }
+
         assert!(mesh.finish_replays(120).await);
         assert_eq!(mesh.lost_in_graphite(), 0);
         assert!(mesh.duplicates() < 2 * mesh.accepted(), "{}", mesh.duplicates());
@@ -94,6 +91,7 @@ fn a_healthy_hour_with_reloads_and_clean_restarts_has_no_duplicates() {
             mesh.start_nodes();
             mesh.run(450).await;
         }
+
         mesh.finish(60).await;
         assert_eq!((mesh.duplicates(), mesh.restarts()), (0, vec![]));
     });
@@ -107,9 +105,9 @@ fn a_replay_does_not_flood_a_receiver_that_applies_no_backpressure() {
         kill_graphite(mesh, SECOND / 10).await;
 
         for _ in 0..60 {
-            let lost = mesh.lost_in_graphite();
+            let lost_before = mesh.lost_in_graphite();
             mesh.run(1).await;
-            assert!(lost - mesh.lost_in_graphite() < 10_000, "carbon-relay queues only this many");
+            assert!(lost_before - mesh.lost_in_graphite() < 10_000, "carbon-relay queues only this many");
         }
         assert_eq!(mesh.lost_in_graphite(), 0);
     });

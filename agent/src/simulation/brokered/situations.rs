@@ -2,11 +2,9 @@
 
 use std::time::Duration;
 
-use tokio::time::Instant;
-
 use super::broker::Behaviour;
 use super::deployment::{CONSUMERS, Deployment, LARGE_SPOOL, NODES, SITES, SMALL_SPOOL, Settings};
-use crate::simulation::scenario::{Fault, FaultKind};
+use crate::simulation::scenario::FaultKind;
 use crate::simulation::{MINUTE, SECOND, in_virtual_time};
 
 pub(super) fn with_acks() -> Settings {
@@ -25,12 +23,12 @@ fn without_acks() -> Settings {
     Settings { has_acks: false, consumers_meet: true, ..with_acks() }
 }
 
-/// Runs `play` on a deployment that has been healthy for half a minute.
-pub(super) fn simulate(settings: Settings, play: impl AsyncFnOnce(&mut Deployment)) {
+/// Runs `script` on a deployment that has been healthy for half a minute.
+pub(super) fn simulate(settings: Settings, script: impl AsyncFnOnce(&mut Deployment)) {
     in_virtual_time(0, async {
         let mut mesh = Deployment::start(settings);
         mesh.run(30).await;
-        play(&mut mesh).await;
+        script(&mut mesh).await;
     });
 }
 
@@ -56,12 +54,14 @@ fn a_purged_queue_is_refilled_once_even_if_the_site_is_idle_and_has_crashed() {
         mesh.accept(0, 19_100).await;
         mesh.run(5).await;
         mesh.kill(SITES[0]).await;
-        let purged = i64::try_from(mesh.broker().queued_lines()).unwrap();
-        assert!(purged > 5000);
+
+        let purged_lines = i64::try_from(mesh.broker().queued_lines()).unwrap();
+        assert!(purged_lines > 5000);
         mesh.broker().purge();
+
         mesh.start_nodes();
         mesh.run(35).await;
-        assert_eq!((mesh.unread(), mesh.resent().await, mesh.duplicates()), (0, purged, 0));
+        assert_eq!((mesh.unread(), mesh.resent().await, mesh.duplicates()), (0, purged_lines, 0));
         mesh.finish(60).await;
     });
 }
@@ -72,15 +72,21 @@ fn a_large_backlog_keeps_graphite_busy_and_delays_no_fresh_metric() {
     for (graphite_rate, backlog) in [(10_000, 1_500_000), (1000, 150_000), (50_000, 1_500_000)] {
         simulate(Settings { site_rate: 100, graphite_rate, ..with_acks() }, async |mesh| {
             return_with(mesh, backlog).await;
-            let (began, mut lag) = (mesh.now(), Duration::ZERO);
+
+            let started_at = mesh.now();
+            let mut max_lag = Duration::ZERO;
             while mesh.unread() > 1000 {
                 mesh.run(1).await;
-                lag = lag.max(mesh.lag(began));
+                max_lag = max_lag.max(mesh.lag(started_at));
             }
-            let (took, ideal) =
-                (mesh.now().since(began), SECOND * u32::try_from(backlog).unwrap() / (graphite_rate - 200));
-            eprintln!("{graphite_rate}/s: {took:?} instead of {ideal:?}, and {lag:?} late");
-            assert!(took <= ideal * 5 / 4 && lag < SECOND * 5);
+
+            let elapsed = mesh.now().since(started_at);
+            // The fresh metrics of the two sites use 200 lines per second.
+            let ideal_time = SECOND * u32::try_from(backlog).unwrap() / (graphite_rate - 200);
+            eprintln!("{graphite_rate}/s: {elapsed:?} instead of {ideal_time:?}, and {max_lag:?} late");
+            assert!(elapsed <= ideal_time * 5 / 4);
+            assert!(max_lag < SECOND * 5);
+
             mesh.finish(60).await;
             assert_eq!((mesh.resent().await, mesh.duplicates()), (0, 0));
         });
@@ -93,12 +99,11 @@ fn half_an_hour_without_consumers_or_graphite_causes_no_resend() {
     for kind in [None, Some(FaultKind::Kill), Some(FaultKind::Freeze)] {
         simulate(Settings { graphite_rate: 200, ..with_acks() }, async |mesh| {
             match kind {
-                Some(kind) => mesh
-                    .graphite
-                    .plan(Instant::now(), Fault { kind, port: None, at: Duration::ZERO, lasts: MINUTE * 30 }),
+                Some(kind) => mesh.graphite.inject_fault(kind, MINUTE * 30),
                 None => stop_consumers(mesh).await,
             }
             mesh.run(1800).await;
+
             mesh.start_nodes();
             mesh.finish(400).await;
             assert_eq!(mesh.resent().await, 0, "{kind:?}");
@@ -113,6 +118,7 @@ fn lost_replies_are_repeated_even_by_restarted_consumers() {
         mesh.run(60).await;
         stop_consumers(mesh).await;
         mesh.stop(SITES[0]).await;
+
         mesh.broker().behaviour.lost_replies_percent = 0;
         mesh.start_nodes();
         mesh.finish(60).await;
@@ -128,6 +134,7 @@ fn a_missing_permission_is_reported_and_blocks_no_backlog() {
             return_with(mesh, 20_000).await;
             mesh.run(45).await;
             assert_eq!((mesh.unread(), mesh.node(nodes[0]).delivery.acks.shown().refusals.len()), (0, 1));
+
             mesh.broker().behaviour.forbidden.clear();
             mesh.finish(90).await;
             assert_eq!(mesh.node(nodes[0]).delivery.acks.shown().refusals, []);
@@ -142,10 +149,10 @@ fn a_foreign_subscriber_causes_resends_until_everything_has_arrived() {
         mesh.broker().behaviour.stolen_percent = 80;
         mesh.accept(0, 30_000).await;
         mesh.catch_up(3 * 3600).await;
+
         let links = mesh.links().await;
-        assert!(
-            mesh.resent().await <= 8 * 30_000 && links.iter().any(|it| it.resent.lost_again_ms.is_some())
-        );
+        assert!(mesh.resent().await <= 8 * 30_000);
+        assert!(links.iter().any(|link| link.resent.lost_again_ms.is_some()));
         mesh.finish(3600).await;
     });
 }
@@ -162,6 +169,7 @@ fn the_mode_changes_node_by_node_without_duplicates() {
                 mesh.catch_up(60).await;
             }
         }
+
         mesh.finish(60).await;
         assert_eq!((mesh.resent().await, mesh.duplicates()), (0, 0));
     });
@@ -187,15 +195,24 @@ fn without_acks_a_purge_is_reported_with_its_sites_and_size() {
             mesh.accept(0, 19_100).await;
             mesh.run(30).await;
             mesh.broker().purge();
+
             mesh.settings.has_acks = turns_acks_on;
             mesh.reload(SITES[0]).await;
             mesh.start_nodes();
             mesh.catch_up(120).await;
+
             let losses = mesh.losses().await;
-            let lost = SITES.map(|site| {
-                losses.iter().filter(|it| it.site.as_deref() == Some(site)).map(|it| it.lines).sum::<i64>()
+            let lost_lines = SITES.map(|site| {
+                losses
+                    .iter()
+                    .filter(|loss| loss.site.as_deref() == Some(site))
+                    .map(|loss| loss.lines)
+                    .sum::<i64>()
             });
-            assert!((12_000..25_000).contains(&lost[0]) && (250..350).contains(&lost[1]), "{losses:?}");
+            assert!(
+                (12_000..25_000).contains(&lost_lines[0]) && (250..350).contains(&lost_lines[1]),
+                "{losses:?}"
+            );
         });
     }
 }
@@ -205,11 +222,10 @@ fn without_acks_a_purge_is_reported_with_its_sites_and_size() {
 fn fresh_metrics_go_first_after_a_database_outage() {
     for kind in [FaultKind::Kill, FaultKind::Freeze] {
         simulate(Settings { site_rate: 200, graphite_rate: 700, ..with_acks() }, async |mesh| {
-            mesh.graphite
-                .plan(Instant::now(), Fault { kind, port: None, at: Duration::ZERO, lasts: MINUTE * 4 });
+            mesh.graphite.inject_fault(kind, MINUTE * 4);
             mesh.run(240).await;
-            let read = mesh.graphite.ledger(|ledger| ledger.distinct);
-            while mesh.graphite.ledger(|ledger| ledger.distinct) == read {
+            let lines_before = mesh.graphite.ledger(|ledger| ledger.distinct);
+            while mesh.graphite.ledger(|ledger| ledger.distinct) == lines_before {
                 mesh.run(1).await;
             }
 
@@ -219,13 +235,13 @@ fn fresh_metrics_go_first_after_a_database_outage() {
             let watermark =
                 |mesh: &Deployment| mesh.node(CONSUMERS[0]).delivery.watermarks.shown(mesh.now())[0].until_ms;
             for _ in 0..3 {
-                let before = watermark(mesh);
+                let previous_watermark = watermark(mesh);
                 for _ in 0..60 {
                     mesh.run(1).await;
                     // One consumer needs six seconds for one full batch from each site.
                     assert!(mesh.lag(recovered_at) <= SECOND * 8, "{kind:?}: {:?}", mesh.lag(recovered_at));
                 }
-                assert!(watermark(mesh) > before, "{kind:?}");
+                assert!(watermark(mesh) > previous_watermark, "{kind:?}");
             }
             mesh.finish(300).await;
         });
@@ -236,8 +252,7 @@ fn fresh_metrics_go_first_after_a_database_outage() {
 #[ignore = "slow; tests/run includes it"]
 fn the_queue_stays_short_through_a_long_database_outage_with_restarts() {
     simulate(with_acks(), async |mesh| {
-        let outage = Fault { kind: FaultKind::Kill, port: None, at: Duration::ZERO, lasts: MINUTE * 75 };
-        mesh.graphite.plan(Instant::now(), outage);
+        mesh.graphite.inject_fault(FaultKind::Kill, MINUTE * 75);
         for node in NODES {
             mesh.run(60).await;
             mesh.stop(node).await;
@@ -245,8 +260,8 @@ fn the_queue_stays_short_through_a_long_database_outage_with_restarts() {
         }
 
         mesh.run(70 * 60).await;
-        let queued = mesh.broker().queued_lines();
-        assert!(queued < 5000, "{queued} lines are at the broker");
+        let queued_lines = mesh.broker().queued_lines();
+        assert!(queued_lines < 5000, "{queued_lines} lines are at the broker");
         mesh.finish(300).await;
     });
 }
@@ -284,13 +299,13 @@ fn overflow_blocks_no_producer_and_ends_as_delivered_or_lost() {
                 mesh.broker().purge();
             }
             mesh.start_nodes();
-            let evicted: i64 = mesh.links().await.iter().map(|link| link.evicted_lines).sum();
-            assert!(evicted > 0);
+            let evicted_lines: i64 = mesh.links().await.iter().map(|link| link.evicted_lines).sum();
+            assert!(evicted_lines > 0);
 
             mesh.catch_up(120).await;
-            let lost: i64 = mesh.losses().await.iter().map(|loss| loss.lines).sum();
-            assert_eq!(lost, if is_purged { evicted } else { 0 });
-            assert_eq!((mesh.unread() as u64, mesh.unverified()), (lost.unsigned_abs(), vec![]));
+            let lost_lines: i64 = mesh.losses().await.iter().map(|loss| loss.lines).sum();
+            assert_eq!(lost_lines, if is_purged { evicted_lines } else { 0 });
+            assert_eq!((mesh.unread() as u64, mesh.unverified()), (lost_lines.unsigned_abs(), vec![]));
         });
     }
 }
@@ -298,8 +313,12 @@ fn overflow_blocks_no_producer_and_ends_as_delivered_or_lost() {
 #[test]
 fn a_reply_without_a_run_of_the_agent_does_not_count() {
     simulate(with_acks(), async |mesh| {
-        let shared = mesh.node(CONSUMERS[0]).delivery.watermarks.for_competitors();
-        assert_eq!(serde_json::json!(shared)["in_progress"], serde_json::json!({}), "the runs are secret");
+        let shared_records = mesh.node(CONSUMERS[0]).delivery.watermarks.for_competitors();
+        assert_eq!(
+            serde_json::json!(shared_records)["in_progress"],
+            serde_json::json!({}),
+            "the runs are secret"
+        );
 
         stop_consumers(mesh).await;
         let guess = "07".repeat(16);
@@ -309,6 +328,7 @@ fn a_reply_without_a_run_of_the_agent_does_not_count() {
             mesh.broker().forge_reply(SITES[0], &reply);
             mesh.run(1).await;
         }
+
         assert_eq!(mesh.node(SITES[0]).delivery.acks.shown().silent_readers["eu"], CONSUMERS);
     });
 }

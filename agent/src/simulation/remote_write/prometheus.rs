@@ -14,8 +14,19 @@ use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::time::sleep;
 
-/// A metric name, a timestamp in ms, and the bits of a value.
-pub(super) type Sample = (String, i64, u64);
+// Protobuf field numbers.
+const QUERY_RESULT_FIELD: u8 = 1;
+const SERIES_FIELD: u8 = 1;
+const SAMPLE_FIELD: u8 = 2;
+const VALUE_FIELD: u8 = 1;
+const TIMESTAMP_FIELD: u8 = 2;
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Sample {
+    pub(super) name: String,
+    pub(super) time_ms: i64,
+    pub(super) value_bits: u64,
+}
 
 /// The samples by name and timestamp.
 #[derive(Debug, Default)]
@@ -24,29 +35,39 @@ pub(super) struct Storage(BTreeMap<String, BTreeMap<i64, u64>>);
 impl Storage {
     /// Appends a request, and returns one error per rejected sample. Version 1.0 rolls back at the first error.
     pub(super) fn write(&mut self, samples: &[Sample], version: Version) -> Vec<&'static str> {
-        let error = |(name, time_ms, bits): &Sample| match self.0.get(name)?.last_key_value()? {
-            (last, _) if last > time_ms => Some("out of order sample"),
-            (last, value) => (last == time_ms && value != bits).then_some("duplicate sample for timestamp"),
-        };
-        let errors = Vec::from_iter(samples.iter().filter_map(error));
+        let errors: Vec<_> = samples.iter().filter_map(|sample| self.rejection_reason(sample)).collect();
         if version == Version::One && !errors.is_empty() {
-            return errors[..1].into();
+            return vec![errors[0]];
         }
-        for (name, time_ms, bits) in samples {
-            let series = self.0.entry(name.clone()).or_default();
+
+        for sample in samples {
+            let series = self.0.entry(sample.name.clone()).or_default();
             // A sample that is out of order only within its request is dropped without an error.
-            if series.last_key_value().is_none_or(|(last, _)| last < time_ms) {
-                series.insert(*time_ms, *bits);
+            let is_in_order = series.last_key_value().is_none_or(|(&last_ms, _)| last_ms < sample.time_ms);
+            if is_in_order {
+                series.insert(sample.time_ms, sample.value_bits);
             }
         }
         errors
     }
 
-    pub(super) fn has(&self, (name, time_ms, bits): &Sample) -> bool {
-        self.0.get(name).and_then(|it| it.get(time_ms)) == Some(bits)
+    fn rejection_reason(&self, sample: &Sample) -> Option<&'static str> {
+        let (&last_ms, &last_bits) = self.0.get(&sample.name)?.last_key_value()?;
+        if sample.time_ms < last_ms {
+            Some("out of order sample")
+        } else if sample.time_ms == last_ms && sample.value_bits != last_bits {
+            Some("duplicate sample for timestamp")
+        } else {
+            None
+        }
     }
 
-    /// Answers a remote read request. Every result has an external label.
+    pub(super) fn has(&self, sample: &Sample) -> bool {
+        let Some(series) = self.0.get(&sample.name) else { return false };
+        series.get(&sample.time_ms) == Some(&sample.value_bits)
+    }
+
+    /// Responds to a remote read request. Every result has an external label.
     fn read(&self, request: &[u8]) -> Vec<u8> {
         let mut response = Vec::new();
         for query in values(request) {
@@ -56,12 +77,12 @@ impl Storage {
                 panic!("{query:?}")
             };
             let name = str::from_utf8(values(matcher)[2].bytes().unwrap()).unwrap();
-            let samples = self
-                .0
-                .get(name)
-                .into_iter()
-                .flat_map(|it| it.range(first.cast_signed()..=last.cast_signed()));
-            put_nested(1, &mut response, |out| {
+
+            let samples = match self.0.get(name) {
+                Some(series) => series.range(first.cast_signed()..=last.cast_signed()).collect(),
+                None => Vec::new(),
+            };
+            put_nested(QUERY_RESULT_FIELD, &mut response, |out| {
                 put_series(&[("__name__", name), ("region", "eu")], samples, out)
             });
         }
@@ -71,7 +92,11 @@ impl Storage {
 
 fn values(message: &[u8]) -> Vec<Value<'_>> {
     let mut fields = Fields(message);
-    std::iter::from_fn(|| Some(fields.next().unwrap()?.1)).collect()
+    let mut values = Vec::new();
+    while let Some((_, value)) = fields.next().unwrap() {
+        values.push(value);
+    }
+    values
 }
 
 /// Appends a series with these timestamps and values.
@@ -82,12 +107,13 @@ pub(super) fn put_series<'a>(
 ) {
     let mut series = Series::default();
     series.labels.extend(labels.iter().map(|(name, value)| (name.as_bytes(), value.as_bytes())));
-    put_nested(1, out, |out| {
+
+    put_nested(SERIES_FIELD, out, |out| {
         series.write_key(out);
-        for (time_ms, bits) in samples {
-            put_nested(2, out, |out| {
-                put_fixed64(1, *bits, out);
-                put_number(2, time_ms.cast_unsigned(), out);
+        for (time_ms, value_bits) in samples {
+            put_nested(SAMPLE_FIELD, out, |out| {
+                put_fixed64(VALUE_FIELD, *value_bits, out);
+                put_number(TIMESTAMP_FIELD, time_ms.cast_unsigned(), out);
             });
         }
     });
@@ -104,41 +130,54 @@ pub(super) struct Prometheus {
 }
 
 impl Prometheus {
+    /// Returns `None` if the client gets no response.
     fn respond(&self, request: &Request<Bytes>) -> Option<Response<Bytes>> {
-        let (response, body) =
-            (Response::builder(), snap::raw::Decoder::new().decompress_vec(request.body()));
+        if *self.is_down.lock() {
+            return None;
+        }
+
+        let body = snap::raw::Decoder::new().decompress_vec(request.body());
         match (request.uri().path(), body) {
-            _ if *self.is_down.lock() => return None,
-            ("/api/v1/status/buildinfo", _) => response.body(r#"{"version":"3.5.0","revision":""}"#.into()),
-            ("/api/v1/read", Ok(body)) => response.body(
-                snap::raw::Encoder::new().compress_vec(&self.storage.lock().read(&body)).unwrap().into(),
-            ),
+            ("/api/v1/status/buildinfo", _) => {
+                Some(Response::new(r#"{"version":"3.5.0","revision":""}"#.into()))
+            }
+            ("/api/v1/read", Ok(body)) => {
+                let results = self.storage.lock().read(&body);
+                let response_body = snap::raw::Encoder::new().compress_vec(&results).unwrap();
+                Some(Response::new(response_body.into()))
+            }
             ("/api/v1/write", Ok(body)) => {
                 let is_version_2 = request.headers()["x-prometheus-remote-write-version"] == "2.0.0";
-                return self.write(&body, if is_version_2 { Version::Two } else { Version::One });
+                let version = if is_version_2 { Version::Two } else { Version::One };
+                self.write(&body, version)
             }
-            _ => response.status(400).body(Bytes::new()),
+            _ => Response::builder().status(400).body(Bytes::new()).ok(),
         }
-        .ok()
     }
 
     fn write(&self, body: &[u8], version: Version) -> Option<Response<Bytes>> {
-        let (mut message, mut samples) = (Message::new(body, version).unwrap(), Vec::new());
+        let mut message = Message::new(body, version).unwrap();
+        let mut samples = Vec::new();
         while let Some(Item::Series(series)) = message.next_item().unwrap() {
             let [(NAME, name)] = series.labels[..] else { panic!("{series:?}") };
-            samples.extend(
-                series
-                    .points
-                    .iter()
-                    .map(|it| (name.escape_ascii().to_string(), it.time_ms, it.float.unwrap())),
-            );
+            for point in &series.points {
+                samples.push(Sample {
+                    name: name.escape_ascii().to_string(),
+                    time_ms: point.time_ms,
+                    value_bits: point.float.unwrap(),
+                });
+            }
         }
         let errors = self.storage.lock().write(&samples, version);
-        if let lost @ 1.. = &mut *self.lost_responses.lock() {
-            *lost -= 1;
+
+        let mut responses_to_lose = self.lost_responses.lock();
+        if *responses_to_lose > 0 {
+            *responses_to_lose -= 1;
             return None;
         }
-        let mut response = Response::builder().status(if errors.is_empty() { 204 } else { 400 });
+
+        let status = if errors.is_empty() { 204 } else { 400 };
+        let mut response = Response::builder().status(status);
         if version == Version::Two {
             response =
                 response.header("x-prometheus-remote-write-samples-written", samples.len() - errors.len());

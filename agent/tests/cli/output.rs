@@ -5,12 +5,14 @@ use std::io;
 use std::process::{Command, Stdio};
 
 /// Checks a valid topology with this standard output. Returns the exit code and the text on standard error.
-fn check(out: Stdio) -> io::Result<(Option<i32>, String)> {
+fn check(stdout: Stdio) -> io::Result<(Option<i32>, String)> {
     let topology = concat!(env!("CARGO_MANIFEST_DIR"), "/../topology/examples/world.yaml");
     let mut command = Command::new(env!("CARGO_BIN_EXE_packetboat"));
-    let running = command.args(["topology", "check", topology]).stdout(out).stderr(Stdio::piped()).spawn()?;
-    let done = running.wait_with_output()?;
-    Ok((done.status.code(), String::from_utf8_lossy(&done.stderr).into_owned()))
+    let child =
+        command.args(["topology", "check", topology]).stdout(stdout).stderr(Stdio::piped()).spawn()?;
+
+    let output = child.wait_with_output()?;
+    Ok((output.status.code(), String::from_utf8_lossy(&output.stderr).into_owned()))
 }
 
 /// `head` closes the pipe like this, once it has read enough.
@@ -23,8 +25,8 @@ fn a_closed_pipe_is_no_failure() {
 
 #[test]
 fn a_full_disk_is_a_failure() {
-    let full = OpenOptions::new().write(true).open("/dev/full").unwrap();
-    let (code, said) = check(full.into()).unwrap();
+    let full_device = OpenOptions::new().write(true).open("/dev/full").unwrap();
+    let (code, stderr) = check(full_device.into()).unwrap();
     assert_eq!(code, Some(1));
-    assert!(said.contains("No space left on device"), "{said}");
+    assert!(stderr.contains("No space left on device"), "{stderr}");
 }

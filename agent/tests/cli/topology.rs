@@ -11,12 +11,14 @@ fn topology(arguments: &[&str], input: &str) -> (Option<i32>, String, String) {
     let mut command = Command::new(env!("CARGO_BIN_EXE_packetboat"));
     command.arg("topology").args(arguments).current_dir(EXAMPLES);
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
-    let mut running = command.spawn().unwrap();
+
+    let mut child = command.spawn().unwrap();
     // A command with invalid arguments exits before it reads its input.
-    drop(running.stdin.take().unwrap().write_all(input.as_bytes()));
-    let done = running.wait_with_output().unwrap();
+    drop(child.stdin.take().unwrap().write_all(input.as_bytes()));
+
+    let output = child.wait_with_output().unwrap();
     let text = |bytes| String::from_utf8(bytes).unwrap();
-    (done.status.code(), text(done.stdout), text(done.stderr))
+    (output.status.code(), text(output.stdout), text(output.stderr))
 }
 
 #[track_caller]
@@ -40,10 +42,10 @@ fn a_route_has_one_line_for_each_hop() {
 
 #[test]
 fn a_route_shows_where_a_metric_is_stuck() {
-    let (code, shown, _) = topology(&["route", "cpu", "-t", "smallest.yaml"], "");
-    let waits =
+    let (code, stdout, _) = topology(&["route", "cpu", "-t", "smallest.yaml"], "");
+    let last_line =
         "WAITS    in /queue/graphite of eu: no link forwards it, and no node in this topology consumes it\n";
-    assert!(code == Some(0) && shown.ends_with(waits), "{shown}");
+    assert!(code == Some(0) && stdout.ends_with(last_line), "{stdout}");
 }
 
 #[test]
@@ -63,12 +65,15 @@ fn an_invalid_name_queue_or_agent_is_an_error_with_a_remedy() {
         let (code, _, error) = topology(&[&["route", "-t", "world.yaml"], arguments].concat(), "");
         (code.unwrap(), error)
     };
-    let rest = "is not a valid metric name; use a name without whitespace or control characters\n";
-    assert_eq!(error(&["a b"]), (1, format!("packetboat: `a b` {rest}")));
-    let unknown = "packetboat: unknown queue `/queue/x`; agents only accept metrics for /queue/graphite\n";
-    assert_eq!(error(&["a", "--queue", "/queue/x"]), (1, unknown.to_owned()));
-    let unknown = "world.yaml: the topology has no agent called `eu`; it defines `us-east-1`, `us-east-2`, `eu-central`, `ap-south`\n";
-    assert_eq!(error(&["a", "--from", "eu"]), (78, unknown.to_owned()));
+
+    let remedy = "is not a valid metric name; use a name without whitespace or control characters\n";
+    assert_eq!(error(&["a b"]), (1, format!("packetboat: `a b` {remedy}")));
+
+    let expected = "packetboat: unknown queue `/queue/x`; agents only accept metrics for /queue/graphite\n";
+    assert_eq!(error(&["a", "--queue", "/queue/x"]), (1, expected.to_owned()));
+
+    let expected = "world.yaml: the topology has no agent called `eu`; it defines `us-east-1`, `us-east-2`, `eu-central`, `ap-south`\n";
+    assert_eq!(error(&["a", "--from", "eu"]), (78, expected.to_owned()));
 }
 
 #[test]
@@ -80,6 +85,7 @@ fn a_plan_lists_the_effects_of_a_change() {
         std::fs::write(&file, text).unwrap();
         file.display().to_string()
     });
+
     check(
         &["plan", &old, &new],
         "",
@@ -121,13 +127,13 @@ consumers:
 fn targets(arguments: &[&str]) -> (Option<i32>, Vec<String>, String) {
     let (code, list, notes) = topology(&[&["targets", "-t", "/dev/stdin"], arguments].concat(), SCRAPED);
     let list: Vec<serde_json::Value> = serde_json::from_str(&list).unwrap_or_default();
-    let shown = list.iter().map(|group| {
+    let targets = list.iter().map(|group| {
         let parts =
             [&group["labels"]["packetboat_node"], &group["labels"]["__scheme__"], &group["targets"][0]];
         let [node, scheme, address] = parts.map(|part| part.as_str().unwrap());
         format!("{node} {scheme}://{address}")
     });
-    (code, shown.collect(), notes)
+    (code, targets.collect(), notes)
 }
 
 #[test]
@@ -136,17 +142,21 @@ fn targets_reports_which_nodes_prometheus_cannot_reach() {
                  host. The metrics of `eu` show its backlog and whether it is reporting\n\
                  skipped `c`: it has no `host`; add one, or use --url\n";
     assert_eq!(targets(&[]), (Some(0), vec!["eu http://eu:2".to_owned()], notes.to_owned()));
+
     let (_, list, notes) =
         targets(&["--on", "dmz", "--except", "eu", "--url", "c=c1:3", "--url", "c=https://c2:4"]);
     assert_eq!(list, ["dmz http://127.0.0.1:2", "c http://c1:3", "c https://c2:4"], "{notes}");
+
     for (arguments, code, error) in [
         (["--except", "ue"], 78, "`ue`"),
         (["--url", "c=eu:2"], 1, "`eu` and `c` have the same address, eu:2"),
         (["--url", "c=c1:0"], 2, "`0` is not a valid port"),
         (["--except", "eu"], 1, "no node is reachable"),
     ] {
-        let failed = targets(&arguments);
-        assert!(failed.0 == Some(code) && failed.1.is_empty() && failed.2.contains(error), "{failed:?}");
+        let (exit_code, list, stderr) = targets(&arguments);
+        assert_eq!(exit_code, Some(code), "{stderr}");
+        assert!(list.is_empty(), "{list:?}");
+        assert!(stderr.contains(error), "{stderr}");
     }
 }
 
@@ -156,8 +166,10 @@ fn targets_replaces_its_file_atomically() {
     let file = dir.path().join("targets.json");
     std::fs::write(&file, "old").unwrap();
     let reader = std::fs::File::open(&file).unwrap();
+
     assert_eq!(targets(&["-o", file.to_str().unwrap(), "--except", "eu"]).0, Some(1));
     assert_eq!(std::fs::read_to_string(&file).unwrap(), "old");
+
     assert_eq!(targets(&["-o", file.to_str().unwrap()]).0, Some(0));
     assert!(std::fs::read_to_string(&file).unwrap().contains("eu:2"));
     assert_eq!(std::io::read_to_string(reader).unwrap(), "old");
@@ -168,32 +180,33 @@ fn targets_replaces_its_file_atomically() {
 fn init_replaces_only_the_packaged_example_without_force() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("my topology.yaml");
-    let read = |ending: &str| std::fs::read_to_string(format!("{}{ending}", file.display())).unwrap();
+    let read = |suffix: &str| std::fs::read_to_string(format!("{}{suffix}", file.display())).unwrap();
     let init = |flags: &[&str]| topology(&[&["init", "-o", file.to_str().unwrap()], flags].concat(), "");
-    let shipped = include_str!("../../../deploy/topology.yaml");
-    std::fs::write(&file, shipped).unwrap();
+    let packaged_example = include_str!("../../../deploy/topology.yaml");
+    std::fs::write(&file, packaged_example).unwrap();
 
-    let (code, said, error) = init(&["--to", "stomp://localhost", "--consumer", "g"]);
-    assert_eq!((code, &*read(".example")), (Some(0), shipped), "{error}");
+    let (code, stdout, error) = init(&["--to", "stomp://localhost", "--consumer", "g"]);
+    assert_eq!((code, &*read(".example")), (Some(0), packaged_example), "{error}");
     assert!(
-        said.contains(&format!("\n  packetboat agent edge -t '{}' & packetboat consumer", file.display())),
-        "{said}"
+        stdout.contains(&format!("\n  packetboat agent edge -t '{}' & packetboat consumer", file.display())),
+        "{stdout}"
     );
     assert!(
-        said.ends_with("\n  packetboat emit --to 127.0.0.1:61623 hello 1\n  packetboat status\n"),
-        "{said}"
+        stdout.ends_with("\n  packetboat emit --to 127.0.0.1:61623 hello 1\n  packetboat status\n"),
+        "{stdout}"
     );
     assert!(
         topology(&["check", file.to_str().unwrap()], "").1.ends_with("1 brokers, 1 agents, 1 consumers\n")
     );
 
-    let first = read("");
+    let first_topology = read("");
     let (code, _, error) = init(&["--to", "g"]);
-    assert!(code == Some(1) && error.contains("--force") && read("") == first, "{error}");
-    for to in ["g", "h"] {
-        assert_eq!(init(&["--to", to, "--force"]).0, Some(0));
+    assert!(code == Some(1) && error.contains("--force") && read("") == first_topology, "{error}");
+
+    for upstream in ["g", "h"] {
+        assert_eq!(init(&["--to", upstream, "--force"]).0, Some(0));
     }
-    assert_eq!(read(".old"), first);
+    assert_eq!(read(".old"), first_topology);
     assert!(read(".old2").contains("graphite://g:2003") && read("").contains("graphite://h:2003"));
 }
 

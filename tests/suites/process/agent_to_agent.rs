@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use tests::clients::load::plaintext;
 use tests::clients::stomp::Stomp;
+use tests::deployment::{Deployment, forward_to_graphite};
 use tests::mocks::graphite::Sink;
 use tests::packetboat::{Packetboat, command};
 use tests::points::Points;
@@ -30,7 +31,8 @@ fn waits(agent: &Packetboat, link: &str, expected: i64) {
 /// An agent without `forward` keeps its metrics. A consumer drains it like a broker.
 #[test]
 fn a_consumer_drains_an_agent() {
-    let (scratch, sink) = (Scratch::new("drained"), Sink::alone());
+    let scratch = Scratch::new("drained");
+    let sink = Sink::alone();
     let [stomp, graphite, http, consumer_http] = std::array::from_fn(|_| Port::free());
     let text = format!(
         "mesh: test\nself_metrics: off\nagents:\n  eu:\n    listen: {}\n    spool: {{ dir: {}/eu }}\nconsumers:\n  c:\n    from: eu\n    \
@@ -41,6 +43,7 @@ fn a_consumer_drains_an_agent() {
         consumer_http.address(),
     );
     let topology = scratch.write("topology.yaml", &text);
+
     let mut eu = Packetboat::agent("eu", &topology, http.address(), &scratch);
     let points = Points::new("drained", 1_000, 50_000);
     plaintext(graphite.address(), &points, 0..40_000).unwrap();
@@ -53,8 +56,10 @@ fn a_consumer_drains_an_agent() {
         let comparison = sink.ledger().compare(&points, points.all());
         when(comparison.missing.is_empty(), comparison.missing.len())
     });
+
     assert_eq!(sink.ledger().compare(&points, points.all()).duplicates, 0);
     assert_eq!(eu.metrics().get("packetboat_link_up{to=\"subscribers:/queue/graphite\"}"), Some(1.0));
+
     assert!(consumer.terminate(LIMIT).success());
     assert!(eu.terminate(LIMIT).success());
 }
@@ -62,7 +67,8 @@ fn a_consumer_drains_an_agent() {
 /// Each queue has its own backlog, subscribers and limit. A link carries only the metrics selected by its `match`.
 #[test]
 fn queues_are_separate() {
-    let (scratch, sink) = (Scratch::new("queues"), Sink::alone());
+    let scratch = Scratch::new("queues");
+    let sink = Sink::alone();
     let [stomp, graphite, http] = std::array::from_fn(|_| Port::free());
     let text = format!(
         "mesh: test\nself_metrics: off\nqueues: {{ /queue/billing: {{ max_size: 16MiB }} }}\nagents:\n  a:\n    listen: {}\n    \
@@ -72,8 +78,10 @@ fn queues_are_separate() {
         scratch.path().display(),
         sink.address(),
     );
+
     let topology = scratch.write("topology.yaml", &text);
     let agent = Packetboat::agent("a", &topology, http.address(), &scratch);
+
     let mut client = Stomp::connect(stomp.address(), &[]).unwrap();
     for (queue, body) in [
         ("/queue/graphite", "dmz.a 1 1700000000\nus.a 2 1700000000\ndmz.b 3 1700000000"),
@@ -82,6 +90,7 @@ fn queues_are_separate() {
         client.write("SEND", &[("destination", queue), ("receipt", queue)], body.as_bytes()).unwrap();
         assert_eq!(client.read_receipt().unwrap(), queue);
     }
+
     for (link, lines) in [
         ("dmz", 0),
         ("rest", 1),
@@ -96,6 +105,7 @@ fn queues_are_separate() {
         let lines = sink.ledger().lines();
         when(lines == 2, lines)
     });
+
     client.subscribe("/queue/billing", 1).unwrap();
     let message = client.message().unwrap();
     assert_eq!(message.text(), "bill.a 1 1700000000");
@@ -108,35 +118,33 @@ fn queues_are_separate() {
 /// batches, and does not mistake new batches for duplicates.
 #[test]
 fn an_agent_on_a_restored_copy_starts_a_new_epoch() {
-    let (scratch, sink) = (Scratch::new("restored"), Sink::alone());
-    let ports: [Port; 6] = std::array::from_fn(|_| Port::free());
-    let dir = scratch.path().display();
-    let text = format!(
-        "mesh: test\nself_metrics: off\nagents:\n  us:\n    listen: {}\n    spool: {{ dir: {dir}/us }}\n    forward: {{ to: eu }}\n  eu:\n    \
-         listen: {}\n    spool: {{ dir: {dir}/eu }}\n    forward: {{ name: sink, to: \"graphite://{}\" }}\n",
-        listen(&ports[0], &ports[1], &ports[2]),
-        listen(&ports[3], &ports[4], &ports[5]),
-        sink.address(),
-    );
-    let topology = scratch.write("topology.yaml", &text);
-    let us = || Packetboat::agent("us", &topology, ports[2].address(), &scratch);
+    let deployment = Deployment::new("restored", &["us", "eu"]);
+    let sink = Sink::alone();
+    let topology = deployment
+        .topology()
+        .agent("us", &["forward: { to: eu }"])
+        .agent("eu", &[&forward_to_graphite("sink", sink.address())])
+        .write();
+
     let points = Points::new("restored", 100, 3_000);
-    let produce = |range| plaintext(ports[1].address(), &points, range).unwrap();
+    let produce = |range| plaintext(deployment.node("us").graphite(), &points, range).unwrap();
 
     // The copy holds a waiting backlog. Afterwards the agent sends this backlog, and more.
-    let mut sender = us();
+    let mut sender = deployment.start_agent("us", &topology);
     produce(0..1_000);
     assert!(sender.terminate(LIMIT).success());
-    copy(&scratch.path().join("us"), &scratch.path().join("copy"));
-    let mut eu = Packetboat::agent("eu", &topology, ports[5].address(), &scratch);
-    let mut sender = us();
+    copy(&deployment.path("us"), &deployment.path("copy"));
+
+    let mut eu = deployment.start_agent("eu", &topology);
+    let mut sender = deployment.start_agent("us", &topology);
     produce(1_000..2_000);
     waits(&sender, "eu", 0);
     assert!(sender.terminate(LIMIT).success());
 
-    std::fs::remove_dir_all(scratch.path().join("us")).unwrap();
-    std::fs::rename(scratch.path().join("copy"), scratch.path().join("us")).unwrap();
-    let mut sender = us();
+    std::fs::remove_dir_all(deployment.path("us")).unwrap();
+    std::fs::rename(deployment.path("copy"), deployment.path("us")).unwrap();
+
+    let mut sender = deployment.start_agent("us", &topology);
     produce(2_000..3_000);
     waits(&sender, "eu", 0);
     until(LIMIT, "all lines at the sink", || {
@@ -148,9 +156,11 @@ fn an_agent_on_a_restored_copy_starts_a_new_epoch() {
         0,
         "`eu` recognizes the first thousand points as duplicates"
     );
+
     let duplicates = eu.metrics().sum("packetboat_duplicate_batches_total").unwrap_or(0.0);
     assert!(duplicates > 0.0);
     assert_eq!(eu.metrics().get("packetboat_missing_batches{origin=\"us\"}"), Some(0.0));
+
     assert!(sender.terminate(LIMIT).success());
     assert!(eu.terminate(LIMIT).success());
 }
@@ -187,49 +197,63 @@ impl LoopCase<'_> {
         let scratch = Scratch::new(self.name);
         let ports: [Port; 9] = std::array::from_fn(|_| Port::free());
         let dir = scratch.path().display();
-        let agent = |name: &str, first: usize, says: &str| {
-            let listen = listen(&ports[first], &ports[first + 1], &ports[first + 2]);
-            format!("  {name}:\n    listen: {listen}\n    spool: {{ dir: {dir}/{name} }}\n{says}")
+        let agent_entry = |name: &str, first_port: usize, settings: &str| {
+            let listen = listen(&ports[first_port], &ports[first_port + 1], &ports[first_port + 2]);
+            format!("  {name}:\n    listen: {listen}\n    spool: {{ dir: {dir}/{name} }}\n{settings}")
         };
-        let of_a =
-            format!("mesh: test\nself_metrics: off\nagents:\n{}{}", agent("a", 0, self.a), agent("b", 3, ""));
-        let [a, b] = self.at_b;
-        let of_b = format!(
-            "mesh: test\nself_metrics: off\nagents:\n{}{}{}",
-            agent("a", 6, a),
-            agent("b", 3, b),
-            agent("c", 0, "")
+
+        let a_yaml = format!(
+            "mesh: test\nself_metrics: off\nagents:\n{}{}",
+            agent_entry("a", 0, self.a),
+            agent_entry("b", 3, "")
         );
-        let (of_a, of_b) = (scratch.write("a.yaml", &of_a), scratch.write("b.yaml", &of_b));
-        let b = Packetboat::agent("b", &of_b, ports[5].address(), &scratch);
-        let a = Packetboat::agent("a", &of_a, ports[2].address(), &scratch);
+        let [a_settings, b_settings] = self.at_b;
+        let b_yaml = format!(
+            "mesh: test\nself_metrics: off\nagents:\n{}{}{}",
+            agent_entry("a", 6, a_settings),
+            agent_entry("b", 3, b_settings),
+            agent_entry("c", 0, "")
+        );
+        let a_topology = scratch.write("a.yaml", &a_yaml);
+        let b_topology = scratch.write("b.yaml", &b_yaml);
+
+        let b = Packetboat::agent("b", &b_topology, ports[5].address(), &scratch);
+        let a = Packetboat::agent("a", &a_topology, ports[2].address(), &scratch);
+
         let points = Points::new(self.name, 10, 1_000);
         plaintext(ports[1].address(), &points, points.all()).unwrap();
-        let [out_of_a, out_of_b] = self.links;
+
+        let [a_link, b_link] = self.links;
         until(LIMIT, "all batches set aside at `b`", || {
-            let counters = b.link_status(out_of_b);
+            let counters = b.link_status(b_link);
             when(
                 counters["aside"]["lines"] == 1_000 && counters["backlog"]["lines"] == 0,
                 counters.to_string(),
             )
         });
-        waits(&a, out_of_a, 0);
+        waits(&a, a_link, 0);
         assert_eq!(a.status()["spool"]["accepted"]["lines"], 1_000 * self.laps);
         assert!(b.log().contains("loop: it has passed `a` "), "{}", b.log());
-        let b_says = |what: &[&str]| {
+
+        let run_spool_command_at_b = |arguments: &[&str]| {
             let dir = format!("{dir}/b");
-            String::from_utf8(command(&[&["spool"], what, &["--dir", &dir]].concat()).stdout).unwrap()
+            String::from_utf8(command(&[&["spool"], arguments, &["--dir", &dir]].concat()).stdout).unwrap()
         };
-        let status = b_says(&["status"]);
-        let shown = status.lines().find(|line| line.starts_with(out_of_b)).unwrap();
-        assert_eq!(shown.split_whitespace().nth(6), Some("1,000"), "{status}");
+        let status = run_spool_command_at_b(&["status"]);
+        let link_row = status.lines().find(|line| line.starts_with(b_link)).unwrap();
+        assert_eq!(link_row.split_whitespace().nth(6), Some("1,000"), "{status}");
         assert_eq!(
-            b_says(&["export", "--numbers"]).lines().count(),
+            run_spool_command_at_b(&["export", "--numbers"]).lines().count(),
             1_000,
             "`b` keeps the set-aside batches"
         );
-        let letters = command(&["spool", "dead-letters", "--dir", &format!("{dir}/a")]).stdout;
-        assert_eq!(String::from_utf8(letters).unwrap(), "", "`a` keeps none of the batches that it refused");
+
+        let dead_letters = command(&["spool", "dead-letters", "--dir", &format!("{dir}/a")]).stdout;
+        assert_eq!(
+            String::from_utf8(dead_letters).unwrap(),
+            "",
+            "`a` keeps none of the batches that it refused"
+        );
     }
 }
 

@@ -41,9 +41,11 @@ struct Agents {
 
 impl Agents {
     fn start() -> Self {
-        let (scratch, sink) = (Scratch::new("audit"), Sink::alone());
+        let scratch = Scratch::new("audit");
+        let sink = Sink::alone();
         let [edge, hub, stomp, edge_http, hub_http, core_http] = std::array::from_fn(|_| Port::free());
         let links = [Proxy::before(stomp.address()), Proxy::before(stomp.address())];
+
         // Each agent reaches `hub` at a different address, so each has its own topology file.
         let topology = |name: &str, stomp: String| {
             let dir = scratch.path().display();
@@ -67,6 +69,7 @@ impl Agents {
             topology("hub.yaml", stomp.address().to_string()),
             topology("core.yaml", links[1].address().to_string()),
         ];
+
         let start =
             |name: &str, file: &Path, http: &Port| Packetboat::agent(name, file, http.address(), &scratch);
         let agents = [
@@ -74,6 +77,7 @@ impl Agents {
             start("hub", &files[1], &hub_http),
             start("core", &files[2], &core_http),
         ];
+
         let ports = vec![stomp, edge_http, hub_http, core_http];
         let [_, topology, _] = files;
         Self { agents, links, inputs: [edge, hub], topology, scratch, _sink: sink, _ports: ports }
@@ -81,25 +85,29 @@ impl Agents {
 
     /// Kills an agent or cuts a link after a random number of bytes, then restores it.
     fn fail(agents: &mut [Packetboat; 3], links: &[Proxy; 2], random: &mut Rng) {
-        let (link, direction) =
-            (&links[random.usize(..2)], [Direction::Up, Direction::Down][random.usize(..2)]);
-        let (dead, moment) = (random.usize(..5), random.u64(..MOMENT_BYTES_MAX));
-        let name = ["edge", "hub", "core"].get(dead).unwrap_or(&"a link");
-        println!("{name} fails after {moment} bytes {direction:?}");
-        match agents.get_mut(dead) {
-            Some(dead) => {
-                link.hold_after_bytes(direction, moment);
+        let link = &links[random.usize(..2)];
+        let direction = [Direction::Up, Direction::Down][random.usize(..2)];
+        // An index beyond the three agents selects the link.
+        let victim_index = random.usize(..5);
+        let byte_offset = random.u64(..MOMENT_BYTES_MAX);
+        let name = ["edge", "hub", "core"].get(victim_index).unwrap_or(&"a link");
+        println!("{name} fails after {byte_offset} bytes {direction:?}");
+
+        match agents.get_mut(victim_index) {
+            Some(victim) => {
+                link.hold_after_bytes(direction, byte_offset);
                 until(LIMIT, "the moment", || when(link.is_held(), link.bytes(direction)));
-                dead.kill();
+                victim.kill();
                 link.reset_all();
-                dead.restart();
-                dead.ready();
+                victim.restart();
+                victim.ready();
             }
             None => {
-                link.cut_after_bytes(direction, moment);
+                link.cut_after_bytes(direction, byte_offset);
                 until(LIMIT, "the cut", || when(link.is_cut(), link.bytes(direction)));
             }
         }
+
         link.restore();
     }
 
@@ -130,7 +138,9 @@ fn flow(inputs: &[Port; 2], stop: &AtomicBool, round: &AtomicUsize) {
 fn nothing_is_unexplained_until_a_batch_is_deleted_by_hand() {
     let mut mesh = Agents::start();
     let mut random = seeded();
-    let (stop, round) = (AtomicBool::new(false), AtomicUsize::new(0));
+    let stop = AtomicBool::new(false);
+    let round = AtomicUsize::new(0);
+
     let Agents { agents, links, inputs, topology, .. } = &mut mesh;
     thread::scope(|scope| {
         scope.spawn(|| flow(inputs, &stop, &round));
@@ -142,6 +152,7 @@ fn nothing_is_unexplained_until_a_batch_is_deleted_by_hand() {
             assert!(is_explained, "{text}");
         }
     });
+
     let (is_explained, text) = Agents::audit(&mesh.topology);
     assert!(is_explained && !text.contains("no longer provable"), "{text}");
     assert!(text.contains("\nhub -> core: "), "{text}");
@@ -170,20 +181,25 @@ impl Agents {
             plaintext(self.inputs[0].address(), &points, points.all()).unwrap();
         }
         assert!(self.agents[0].terminate(LIMIT).success());
+
         let dir = self.scratch.path().join("edge");
         let export = command(&["spool", "export", "--numbers", "--dir", dir.to_str().unwrap()]);
         let export = String::from_utf8(export.stdout).unwrap();
-        let last = export.lines().next_back().unwrap();
-        let [_, epoch, seq] = *last.split(['\t', ':']).take(3).collect::<Vec<_>>() else { panic!("{last}") };
+        let last_line = export.lines().next_back().unwrap();
+        let fields: Vec<&str> = last_line.split(['\t', ':']).collect();
+        let [_, epoch, seq, ..] = fields[..] else { panic!("{last_line}") };
+
         let spool = Connection::open(dir.join("spool.db")).unwrap();
         // A nearly empty spool stores the body inline in the batch row.
-        let newest = "SELECT max(id), inline IS NULL AND block IS NULL FROM batch";
-        let (id, has_body): (i64, bool) = spool.query_row(newest, [], |row| row.try_into()).unwrap();
+        let newest_batch_query = "SELECT max(id), inline IS NULL AND block IS NULL FROM batch";
+        let (id, has_body): (i64, bool) =
+            spool.query_row(newest_batch_query, [], |row| row.try_into()).unwrap();
         for sql in ["DELETE FROM delivery WHERE batch = ?1", "DELETE FROM batch WHERE id = ?1"] {
             assert_eq!(spool.execute(sql, [id]).unwrap(), 1);
         }
         assert_eq!(spool.execute("DELETE FROM body WHERE id = ?1", [id]).unwrap(), usize::from(has_body));
         drop(spool);
+
         self.agents[0].restart();
         self.agents[0].ready();
         (epoch.to_owned(), seq.parse().unwrap())

@@ -17,29 +17,39 @@ fn the_backlog_of_an_outage_shrinks_survives_a_kill_and_arrives_whole() {
     let topology = fixture.topology(&format!("dir: {dir}"));
     fixture.sink.proxy().leave();
     let mut agent = fixture.agent(&topology);
+
     let points = Points::new("packing", 2000, 100_000);
     plaintext(fixture.graphite(), &points, points.all()).unwrap();
     until(LIMIT, "a backlog of a quarter of its size", || {
         let spool = &agent.status()["spool"];
-        let [accepted, waiting] =
-            [&spool["accepted"], &spool["links"][0]["backlog"]].map(|it| it["bytes"].as_i64());
-        when(waiting.is_some() && waiting < accepted.map(|bytes| bytes / 4), spool.clone())
+        let accepted_bytes = spool["accepted"]["bytes"].as_i64();
+        let backlog_bytes = spool["links"][0]["backlog"]["bytes"].as_i64();
+        let is_compacted = match (backlog_bytes, accepted_bytes) {
+            (Some(backlog), Some(accepted)) => backlog < accepted / 4,
+            _ => false,
+        };
+        when(is_compacted, spool.clone())
     });
-    let spool = |action| String::from_utf8(command(&["spool", action, "--dir", &dir]).stdout).unwrap();
-    assert!(spool("export") == points.lines(points.all()));
-    assert!(spool("verify").contains("no errors"));
+
+    let run_spool_command =
+        |action| String::from_utf8(command(&["spool", action, "--dir", &dir]).stdout).unwrap();
+    assert!(run_spool_command("export") == points.lines(points.all()));
+    assert!(run_spool_command("verify").contains("no errors"));
 
     agent.kill();
     agent.restart();
     agent.ready();
     assert_eq!(agent.backlog(LINK), 100_000);
+
     fixture.sink.proxy().restore();
     fixture.drained(&agent);
     let ledger = fixture.sink.ledger();
     until(LIMIT, "all metrics in Graphite", || when(ledger.distinct() == points.count(), ledger.distinct()));
-    let found = ledger.compare(&points, points.all());
-    assert_eq!((found.missing, found.altered, found.strangers), (Vec::new(), Vec::new(), 0));
+
+    let comparison = ledger.compare(&points, points.all());
+    assert_eq!((comparison.missing, comparison.altered, comparison.strangers), (Vec::new(), Vec::new(), 0));
     assert_eq!(agent.link_status(LINK)["delivered"]["lines"], 100_000);
+
     assert!(agent.terminate(LIMIT).success());
-    assert!(spool("verify").contains("no errors"));
+    assert!(run_spool_command("verify").contains("no errors"));
 }

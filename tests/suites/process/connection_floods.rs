@@ -12,10 +12,10 @@ use tests::wait::{until, when};
 
 const LIMIT: Duration = Duration::from_secs(60);
 
-/// Starts an agent with these file descriptor limits.
-fn start(fixture: &AgentFixture, soft_and_hard: &str) -> Packetboat {
+/// Starts an agent with these file descriptor limits, given as `SOFT:HARD`.
+fn start(fixture: &AgentFixture, limits: &str) -> Packetboat {
     let topology = fixture.topology(&format!("dir: {}", fixture.spool().display()));
-    let mut agent = fixture.start(&topology, &["prlimit", &format!("--nofile={soft_and_hard}")]);
+    let mut agent = fixture.start(&topology, &["prlimit", &format!("--nofile={limits}")]);
     agent.ready();
     agent
 }
@@ -28,14 +28,16 @@ fn an_agent_takes_all_the_files_that_it_may() {
 
 #[test]
 fn silent_clients_leave_files_for_links_pages_and_producers() {
-    let hard = getrlimit(Resource::Nofile).maximum;
-    setrlimit(Resource::Nofile, Rlimit { current: hard, maximum: hard }).unwrap();
+    let hard_limit = getrlimit(Resource::Nofile).maximum;
+    setrlimit(Resource::Nofile, Rlimit { current: hard_limit, maximum: hard_limit }).unwrap();
+
     let fixture = AgentFixture::new("crowd");
     fixture.sink.proxy().leave();
     let agent = start(&fixture, "1024:1024");
     assert!(agent.log().contains("the file descriptor limit is too low for all inputs"), "{}", agent.log());
+
     let ports = [fixture.graphite(), fixture.stomp(), fixture.http()];
-    let _crowd: Vec<_> =
+    let _idle_connections: Vec<_> =
         ports.iter().flat_map(|port| (0..1300).map(move |_| TcpStream::connect(port))).collect();
 
     fixture.sink.proxy().restore();
@@ -46,6 +48,7 @@ fn silent_clients_leave_files_for_links_pages_and_producers() {
         assert_eq!(producer.read(&mut [0]).unwrap(), 0, "a receipt");
     }
     Stomp::connect(fixture.stomp(), &[]).unwrap().send("/queue/graphite", b"stomp 1").unwrap();
+
     let ledger = fixture.sink.ledger();
     until(LIMIT, "all metrics", || when(ledger.distinct() == 36, ledger.distinct()));
     assert_eq!(agent.get("/healthz").unwrap().0, 200);

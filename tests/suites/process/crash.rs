@@ -28,13 +28,14 @@ const POINTS_A_ROUND: usize = 40_000;
 fn no_receipted_line_is_missing_after_kill_9() {
     let rounds = short_or_full(5, 25);
     let scratch = Scratch::new("crash");
-    let (stomp, http) = (Port::free(), Port::free());
+    let stomp = Port::free();
+    let http = Port::free();
     let sink = Sink::alone();
     let topology = topology(&scratch, &stomp, &http, &sink);
     let points = Points::new("crash", 1_000, rounds * POINTS_A_ROUND);
     let mut agent = Packetboat::agent("edge", &topology, http.address(), &scratch);
 
-    let mut receipted = HashSet::new();
+    let mut acknowledged_points = HashSet::new();
     for round in 0..rounds {
         // The backlog is growing at the time of the kill in half of the rounds, and draining in the rest.
         if round % 2 == 0 {
@@ -42,21 +43,24 @@ fn no_receipted_line_is_missing_after_kill_9() {
         } else {
             sink.proxy().restore()
         }
+
         let numbers = round * POINTS_A_ROUND..(round + 1) * POINTS_A_ROUND;
-        let taken = kill_under_load(&mut agent, &stomp, &points, numbers, kill_at(round));
-        println!("round {round}: {} receipted, then {:?}", taken.numbers().count(), taken.broken);
-        receipted.extend(taken.numbers());
+        let receipts = kill_under_load(&mut agent, &stomp, &points, numbers, kill_at(round));
+        println!("round {round}: {} receipted, then {:?}", receipts.numbers().count(), receipts.broken);
+        acknowledged_points.extend(receipts.numbers());
+
         agent.restart();
         agent.ready();
     }
+
     sink.proxy().restore();
     drain(&agent);
-    check(&sink, &points, &receipted);
+    check(&sink, &points, &acknowledged_points);
 
     assert!(agent.terminate(LIMIT).success());
     let spool = scratch.path().join("spool").display().to_string();
-    let verified = command(&["spool", "verify", "--dir", &spool]);
-    assert!(verified.status.success(), "{verified:?}");
+    let verification = command(&["spool", "verify", "--dir", &spool]);
+    assert!(verification.status.success(), "{verification:?}");
 }
 
 fn topology(scratch: &Scratch, stomp: &Port, http: &Port, sink: &Sink) -> std::path::PathBuf {
@@ -81,16 +85,17 @@ fn kill_under_load(
     stomp: &Port,
     points: &Points,
     numbers: Range<usize>,
-    kill_at: usize,
+    kill_threshold: usize,
 ) -> Receipted {
     let progress = AtomicUsize::new(0);
     let load = StompLoad { destination: QUEUE.to_owned(), lines_per_send: 10, window: 100 };
+
     std::thread::scope(|scope| {
         let producer =
             scope.spawn(|| load.run(Stomp::connect(stomp.address(), &[]), points, numbers, &progress));
         until(LIMIT, "enough receipts", || {
-            let taken = progress.load(Ordering::SeqCst);
-            when(taken >= kill_at || producer.is_finished(), taken)
+            let acknowledged_count = progress.load(Ordering::SeqCst);
+            when(acknowledged_count >= kill_threshold || producer.is_finished(), acknowledged_count)
         });
         agent.kill();
         producer.join().unwrap()
@@ -104,14 +109,21 @@ fn drain(agent: &Packetboat) {
     });
 }
 
-fn check(sink: &Sink, points: &Points, receipted: &HashSet<usize>) {
+fn check(sink: &Sink, points: &Points, acknowledged_points: &HashSet<usize>) {
     let comparison = sink.ledger().compare(points, points.all());
-    let lost: Vec<&usize> = comparison.missing.iter().filter(|number| receipted.contains(number)).collect();
-    assert_eq!(lost, [&0; 0], "no receipted line is lost");
+    let lost_points: Vec<&usize> =
+        comparison.missing.iter().filter(|number| acknowledged_points.contains(number)).collect();
+    assert_eq!(lost_points, [&0; 0], "no receipted line is lost");
     assert_eq!(comparison.altered, [0; 0]);
     assert_eq!((comparison.strangers, sink.ledger().bad()), (0, Vec::new()));
-    let (arrived, copies) = (points.count() - comparison.missing.len(), comparison.duplicates);
-    println!("{} receipted, {arrived} arrived, {copies} copies", receipted.len());
-    assert!(receipted.len() >= POINTS_A_ROUND / 2, "the load was too small to prove anything");
-    assert!(receipted.len() < points.count(), "no kill met the load: {} receipted", receipted.len());
+
+    let arrived_count = points.count() - comparison.missing.len();
+    let duplicates = comparison.duplicates;
+    println!("{} receipted, {arrived_count} arrived, {duplicates} copies", acknowledged_points.len());
+    assert!(acknowledged_points.len() >= POINTS_A_ROUND / 2, "the load was too small to prove anything");
+    assert!(
+        acknowledged_points.len() < points.count(),
+        "no kill met the load: {} receipted",
+        acknowledged_points.len()
+    );
 }

@@ -42,30 +42,45 @@ impl Pair {
         [Self::forwarding("forward: { to: hub }"), collecting]
     }
 
-    fn start(keys: [&[&str]; 2], link: &'static str, direction: Direction) -> Self {
-        let (scratch, fixtures) = (Scratch::new("series_code"), ["edge", "hub"].map(NodeFixture::new));
-        let entries = [0, 1].map(|agent| fixtures[agent].entry(&scratch, keys[agent])).concat();
+    fn start(settings: [&[&str]; 2], link: &'static str, direction: Direction) -> Self {
+        let scratch = Scratch::new("series_code");
+        let fixtures = ["edge", "hub"].map(NodeFixture::new);
+        let entries = [0, 1].map(|agent| fixtures[agent].entry(&scratch, settings[agent])).concat();
         let topology = format!("mesh: test\nself_metrics: off\nagents:\n{entries}");
-        let dialled = usize::from(direction == Direction::Up);
-        let own = fixtures[dialled].stomp();
-        let way = Proxy::before(own);
+
+        // `hub` is the server if `edge` forwards to it. Only the client's topology has the proxy address.
+        let server_index = if direction == Direction::Up { 1 } else { 0 };
+        let server_address = fixtures[server_index].stomp();
+        let proxy = Proxy::before(server_address);
         let [edge, hub] = [0, 1].map(|agent| {
-            let address = if agent == dialled { own } else { way.address() };
-            let text = topology.replace(&own.to_string(), &address.to_string());
+            let address = if agent == server_index { server_address } else { proxy.address() };
+            let text = topology.replace(&server_address.to_string(), &address.to_string());
             fixtures[agent].start(&scratch.write(&format!("{agent}.yaml"), &text), &scratch)
         });
-        let began = now_seconds() - 10_000;
-        Self { edge, _hub: hub, link, way, direction, sent: String::new(), began, fixtures, scratch }
+
+        let first_timestamp = now_seconds() - 10_000;
+        Self {
+            edge,
+            _hub: hub,
+            link,
+            way: proxy,
+            direction,
+            sent: String::new(),
+            began: first_timestamp,
+            fixtures,
+            scratch,
+        }
     }
 
     /// Sends `edge` one report per host, and waits for the receipt.
-    fn report(&mut self, hosts: usize, turn: usize) {
-        let time = self.began + i64::try_from(turn).unwrap() * 10;
+    fn report(&mut self, hosts: usize, round: usize) {
+        let time = self.began + i64::try_from(round).unwrap() * 10;
         let line = |number: usize| {
-            let (host, series) = (number / SERIES, number % SERIES);
-            let noise = fastrand::Rng::with_seed((turn * 100_000 + number) as u64).usize(..10_000);
+            let host = number / SERIES;
+            let series = number % SERIES;
+            let noise = fastrand::Rng::with_seed((round * 100_000 + number) as u64).usize(..10_000);
             let value = match series % 4 {
-                0 => (1_000_000 * number + 10_000 * turn + noise).to_string(),
+                0 => (1_000_000 * number + 10_000 * round + noise).to_string(),
                 1 => format!("{}.{:02}", noise / 100, noise % 100),
                 _ => ["0", "4096", "1e3", "0.500", "12345678901234567890"][series % 5].to_owned(),
             };
@@ -75,49 +90,56 @@ impl Pair {
             )
         };
         let lines: String = (0..hosts * SERIES).map(line).collect();
+
         let mut stream = TcpStream::connect(self.fixtures[0].graphite()).unwrap();
         stream.write_all(lines.as_bytes()).unwrap();
         stream.shutdown(Shutdown::Write).unwrap();
         assert_eq!(stream.read(&mut [0]).unwrap(), 0);
+
         self.sent += &lines;
     }
 
     /// Measures the bytes per metric in both directions once the series dictionary is populated. Each frame contains
     /// one report.
     fn bytes_per_metric(&mut self, hosts: usize) -> f64 {
-        let mut bytes_after = |turns: std::ops::Range<usize>| {
-            for turn in turns {
-                self.report(hosts, turn);
+        let mut bytes_after = |rounds: std::ops::Range<usize>| {
+            for round in rounds {
+                self.report(hosts, round);
                 drained(&self.edge, self.link);
             }
             self.way.bytes_up() + self.way.bytes_down()
         };
-        let before = bytes_after(0..4);
-        (bytes_after(4..14) - before) as f64 / (10 * hosts * SERIES) as f64
+
+        let warm_up_bytes = bytes_after(0..4);
+        let total_bytes = bytes_after(4..14);
+        let metric_count = 10 * hosts * SERIES;
+        (total_bytes - warm_up_bytes) as f64 / metric_count as f64
     }
 
     /// Checks that `hub` has each line once.
     fn check(&self) {
         drained(&self.edge, self.link);
+
         let dir = self.scratch.path().join("hub");
-        let spool = |word| command(&["spool", word, "--dir", dir.to_str().unwrap()]);
-        let arrived = String::from_utf8(spool("export").stdout).unwrap();
+        let run_spool_command = |action| command(&["spool", action, "--dir", dir.to_str().unwrap()]);
+        let arrived = String::from_utf8(run_spool_command("export").stdout).unwrap();
         let [sent, arrived] = [&self.sent, &arrived].map(|text| {
             let mut lines: Vec<&str> = text.lines().collect();
             lines.sort_unstable();
             lines
         });
+
         assert!(sent == arrived, "{} lines differ from the {} that were sent", arrived.len(), sent.len());
-        assert!(spool("verify").status.success());
+        assert!(run_spool_command("verify").status.success());
     }
 }
 
 #[test]
 fn a_metric_takes_few_bytes_in_frames_of_50_lines_and_in_full_ones() {
-    for (hosts, bytes_max) in [(1, 4.0), (40, 2.0)] {
+    for (hosts, max_bytes) in [(1, 4.0), (40, 2.0)] {
         for mut pair in Pair::both_ways() {
             let bytes = pair.bytes_per_metric(hosts);
-            assert!(bytes < bytes_max, "{bytes} bytes with {hosts} hosts, {:?}", pair.direction);
+            assert!(bytes < max_bytes, "{bytes} bytes with {hosts} hosts, {:?}", pair.direction);
             pair.check();
         }
     }
@@ -134,16 +156,18 @@ fn a_link_with_the_plain_encoding_stays_readable() {
 fn a_link_that_is_cut_within_a_frame_begins_a_new_table() {
     let mut random = seeded();
     for mut pair in Pair::both_ways() {
-        let mut turns = 0..;
+        let mut rounds = 0..;
         for _ in 0..4 {
             pair.way.cut_after_bytes(pair.direction, random.u64(1000..12_000));
             until(LIMIT, "the cut", || {
-                pair.report(20, turns.next().unwrap());
+                pair.report(20, rounds.next().unwrap());
                 when(pair.way.is_cut(), pair.way.bytes(pair.direction))
             });
+
             pair.way.restore();
             drained(&pair.edge, pair.link);
         }
+
         pair.check();
     }
 }

@@ -24,16 +24,17 @@ fn text(bytes: &[u8]) -> &str {
     std::str::from_utf8(bytes).unwrap().trim_end()
 }
 
-/// Checks that the agent accepted all metrics and that the command printed `printed`.
-fn check_taken(output: &Output, printed: &str) {
-    let found = (output.status.code(), text(&output.stdout), text(&output.stderr));
-    assert_eq!(found, (Some(0), printed, ""));
+/// Checks that the agent accepted all metrics and that the command printed `expected_stdout`.
+fn check_taken(output: &Output, expected_stdout: &str) {
+    let actual = (output.status.code(), text(&output.stdout), text(&output.stderr));
+    assert_eq!(actual, (Some(0), expected_stdout, ""));
 }
 
 #[test]
 fn emit_sends_a_metric_under_the_host_name() {
     let sink = Sink::alone();
     let edge = Edge::before_graphite(sink.address());
+
     let before = now_seconds();
     check_taken(&emit(edge.stomp(), &["load.one", "-1.5"], Stdio::null()), "");
     check_taken(&emit(edge.stomp(), &["--no-host", "plain", "2"], Stdio::null()), "");
@@ -41,6 +42,7 @@ fn emit_sends_a_metric_under_the_host_name() {
     let after = now_seconds();
 
     until(LIMIT, "three lines", || when(sink.ledger().lines() == 3, sink.ledger().lines()));
+
     let node = rustix::system::uname();
     let host = node.nodename().to_str().unwrap().replace('.', "_");
     for name in [format!("{host}.load.one"), "plain".to_owned(), "web.a.load".to_owned()] {
@@ -56,13 +58,15 @@ fn emit_sends_lines_from_standard_input_and_reports_a_bad_one() {
     let points = Points::new("emit", 100, 50_000);
     let lines = |name, text: &str| Stdio::from(File::open(edge.scratch().write(name, text)).unwrap());
 
-    let good = emit(edge.stomp(), &["-"], lines("good", &points.lines(0..40_000)));
-    check_taken(&good, "accepted 40000 of 40000");
-    let rest = format!("{}no.value\n{}", points.lines(40_000..45_000), points.lines(45_000..50_000));
-    let mixed = emit(edge.stomp(), &["-"], lines("mixed", &rest));
-    assert_eq!(mixed.status.code(), Some(1));
-    let told = "packetboat: accepted 10000 of 10001, rejected 1 (fields 1), first \"no.value\"";
-    assert_eq!(text(&mixed.stderr), told);
+    let valid_output = emit(edge.stomp(), &["-"], lines("good", &points.lines(0..40_000)));
+    check_taken(&valid_output, "accepted 40000 of 40000");
+
+    let mixed_lines = format!("{}no.value\n{}", points.lines(40_000..45_000), points.lines(45_000..50_000));
+    let mixed_output = emit(edge.stomp(), &["-"], lines("mixed", &mixed_lines));
+    assert_eq!(mixed_output.status.code(), Some(1));
+    let expected_error = "packetboat: accepted 10000 of 10001, rejected 1 (fields 1), first \"no.value\"";
+    assert_eq!(text(&mixed_output.stderr), expected_error);
+
     check_taken(&emit(edge.stomp(), &["-"], Stdio::null()), "accepted 0 of 0");
 
     let ledger = sink.ledger();
@@ -78,18 +82,29 @@ fn emit_reports_a_refused_metric_in_one_line() {
     let check = |to, arguments: &[&str], code, expected: &[&str]| {
         let output = emit(to, arguments, Stdio::null());
         assert_eq!((output.status.code(), text(&output.stdout)), (Some(code), ""), "{output:?}");
-        let complaint = text(&output.stderr);
-        assert!(complaint.starts_with("packetboat: ") && complaint.lines().count() == 1, "{complaint}");
-        assert!(expected.iter().all(|part| complaint.contains(part)), "{complaint}");
+        let error = text(&output.stderr);
+        assert!(error.starts_with("packetboat: ") && error.lines().count() == 1, "{error}");
+        assert!(expected.iter().all(|part| error.contains(part)), "{error}");
     };
-    let (stomp, nobody) = (edge.stomp(), Port::free());
+
+    let stomp = edge.stomp();
+    let closed_port = Port::free();
     check(stomp, &["load", "one"], 1, &["the value `one` is not a decimal number"]);
     check(stomp, &["a load", "1"], 1, &["the name `", "a load`"]);
     check(stomp, &["load"], 2, &["a value is missing", "packetboat emit --help"]);
-    let (at, other) = (stomp.to_string(), ["--destination", "/queue/other", "load", "1"]);
-    check(stomp, &other, 1, &[&at, "unknown destination", "/queue/other", "use /queue/graphite"]);
-    let at = nobody.address().to_string();
-    check(nobody.address(), &["load", "1"], 1, &[&at, "Connection refused", "--to HOST:PORT"]);
+
+    let address = stomp.to_string();
+    let unknown_queue_arguments = ["--destination", "/queue/other", "load", "1"];
+    check(
+        stomp,
+        &unknown_queue_arguments,
+        1,
+        &[&address, "unknown destination", "/queue/other", "use /queue/graphite"],
+    );
+
+    let address = closed_port.address().to_string();
+    check(closed_port.address(), &["load", "1"], 1, &[&address, "Connection refused", "--to HOST:PORT"]);
+
     edge.drained();
     assert_eq!(sink.ledger().lines(), 0);
 }

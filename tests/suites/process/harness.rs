@@ -24,8 +24,10 @@ const LIMIT: Duration = Duration::from_secs(30);
 fn a_sink_finds_missing_duplicate_altered_strange_and_bad_lines() {
     let sink = Sink::alone();
     let points = Points::new("instruments.sink", 7, 100);
+
     plaintext(sink.address(), &points, 0..90).unwrap();
     plaintext(sink.address(), &points, 80..90).unwrap();
+
     let mut client = TcpStream::connect(sink.address()).unwrap();
     let altered = points.lines(95..96).replace(" 95 ", " 96 ");
     client.write_all(format!("{altered}stranger 1 1700000000\nbad\nbegun 1 17").as_bytes()).unwrap();
@@ -49,10 +51,12 @@ fn a_sink_finds_missing_duplicate_altered_strange_and_bad_lines() {
 fn a_stalled_sink_gives_no_receipt_and_a_reset_one_confirms_nothing() {
     let sink = Sink::alone();
     let points = Points::new("instruments.stall", 1, 100);
+
     sink.proxy().hold();
     let mut client = TcpStream::connect(sink.address()).unwrap();
-    let standing = || sink.proxy().standing();
-    until(LIMIT, "the connection", || when(standing() == 1, standing()));
+    let open_connections = || sink.proxy().standing();
+    until(LIMIT, "the connection", || when(open_connections() == 1, open_connections()));
+
     client.write_all(points.lines(points.all()).as_bytes()).unwrap();
     client.shutdown(Shutdown::Write).unwrap();
     client.set_read_timeout(Some(Duration::from_millis(300))).unwrap();
@@ -70,12 +74,14 @@ fn a_sink_whose_graphite_dies_with_unread_lines_confirms_nothing() {
     let graphite = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let sink = Sink::before(graphite.local_addr().unwrap());
     let points = Points::new("instruments.unread", 1, 100);
+
     let mut client = TcpStream::connect(sink.address()).unwrap();
     client.write_all(points.lines(points.all()).as_bytes()).unwrap();
     client.shutdown(std::net::Shutdown::Write).unwrap();
-    let (dying, _) = graphite.accept().unwrap();
+    let (connection, _) = graphite.accept().unwrap();
     until(LIMIT, "all lines in flight", || when(sink.ledger().lines() == 100, sink.ledger().lines()));
-    drop(dying);
+
+    drop(connection);
     assert_eq!(client.read(&mut [0; 1]).unwrap_err().kind(), ErrorKind::ConnectionReset);
     assert!(sink.ledger().confirmed(&points, points.all()).is_empty());
 }
@@ -84,6 +90,7 @@ fn a_sink_whose_graphite_dies_with_unread_lines_confirms_nothing() {
 fn a_sink_whose_graphite_closes_early_gives_no_receipt() {
     let graphite = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let sink = Sink::before(graphite.local_addr().unwrap());
+
     let mut client = TcpStream::connect(sink.address()).unwrap();
     drop(graphite.accept().unwrap());
     assert_eq!(client.read(&mut [0; 1]).unwrap_err().kind(), ErrorKind::ConnectionReset);
@@ -101,11 +108,13 @@ fn a_proxy_can_be_cut_in_the_middle_of_a_line_and_mended() {
     let sink = Sink::alone();
     let link = Proxy::before(sink.address());
     let points = Points::new("instruments.cut", 1, 1_000);
-    let half = points.lines(0..500).len() as u64 + 3;
-    link.cut_after(half);
+    let bytes_before_cut = points.lines(0..500).len() as u64 + 3;
+
+    link.cut_after(bytes_before_cut);
     plaintext(link.address(), &points, points.all()).unwrap_err();
     assert!(link.is_cut());
-    assert_eq!(link.bytes_up(), half);
+    assert_eq!(link.bytes_up(), bytes_before_cut);
+
     until(LIMIT, "the lines before the cut", || {
         when(
             sink.ledger().lines() == 500 && sink.ledger().partial().len() == 1,
@@ -114,6 +123,7 @@ fn a_proxy_can_be_cut_in_the_middle_of_a_line_and_mended() {
     });
 
     assert_ne!(dial_and_read(&link).ok(), Some(1), "a cut link passes no bytes");
+
     link.restore();
     plaintext(link.address(), &points, points.all()).unwrap();
     assert_eq!(sink.ledger().compare(&points, points.all()).duplicates, 500);
@@ -127,11 +137,14 @@ fn a_held_proxy_keeps_its_connections() {
     let mut client = TcpStream::connect(link.address()).unwrap();
     client.write_all(b"a 1 1700000000\n").unwrap();
     until(LIMIT, "the first line", || when(sink.ledger().lines() == 1, sink.ledger().lines()));
+
     link.hold();
     client.write_all(b"b 2 1700000000\n").unwrap();
     client.set_read_timeout(Some(Duration::from_millis(300))).unwrap();
     assert_eq!(client.read(&mut [0; 1]).unwrap_err().kind(), ErrorKind::WouldBlock);
-    assert_eq!((sink.ledger().lines(), link.standing()), (1, 1));
+    assert_eq!(sink.ledger().lines(), 1);
+    assert_eq!(link.standing(), 1);
+
     link.restore();
     until(LIMIT, "the second line", || when(sink.ledger().lines() == 2, sink.ledger().lines()));
 }
@@ -141,16 +154,18 @@ fn a_proxy_can_hold_a_connection_with_bytes_in_flight() {
     let sink = Sink::alone();
     let link = Proxy::before(sink.address());
     let points = Points::new("instruments.hold", 1, 1_000);
-    let some = points.lines(0..300).len() as u64;
-    link.hold_after(some);
+    let bytes_before_hold = points.lines(0..300).len() as u64;
+    link.hold_after(bytes_before_hold);
+
     std::thread::scope(|scope| {
         let receipt = scope.spawn(|| plaintext(link.address(), &points, points.all()));
         until(LIMIT, "the hold", || when(link.is_held(), link.bytes_up()));
-        assert_eq!(link.bytes_up(), some);
+        assert_eq!(link.bytes_up(), bytes_before_hold);
         assert!(!receipt.is_finished());
         link.restore();
         receipt.join().unwrap().unwrap();
     });
+
     assert_eq!(sink.ledger().compare(&points, points.all()), Comparison::default());
 }
 
@@ -158,25 +173,29 @@ fn a_proxy_can_hold_a_connection_with_bytes_in_flight() {
 fn a_refusing_proxy_keeps_open_connections_until_close_all_sends_a_fin() {
     let sink = Sink::alone();
     let link = Proxy::before(sink.address());
-    let mut standing = TcpStream::connect(link.address()).unwrap();
+    let mut connection = TcpStream::connect(link.address()).unwrap();
     until(LIMIT, "the connection", || when(link.standing() == 1, link.standing()));
+
     link.refuse();
     assert_eq!(dial_and_read(&link).unwrap_err().kind(), ErrorKind::ConnectionReset);
-    standing.write_all(b"a 1 1700000000\n").unwrap();
+    connection.write_all(b"a 1 1700000000\n").unwrap();
     until(LIMIT, "a line", || when(sink.ledger().lines() == 1, sink.ledger().lines()));
+
     link.close_all();
-    assert_eq!(standing.read(&mut [0; 1]).unwrap(), 0);
+    assert_eq!(connection.read(&mut [0; 1]).unwrap(), 0);
 }
 
 #[test]
 fn a_proxy_that_left_refuses_connections_until_it_is_mended() {
     let sink = Sink::alone();
     let link = Proxy::before(sink.address());
-    let mut standing = TcpStream::connect(link.address()).unwrap();
+    let mut connection = TcpStream::connect(link.address()).unwrap();
     until(LIMIT, "the connection", || when(link.standing() == 1, link.standing()));
+
     link.leave();
-    assert_eq!(standing.read(&mut [0; 1]).unwrap_err().kind(), ErrorKind::ConnectionReset);
+    assert_eq!(connection.read(&mut [0; 1]).unwrap_err().kind(), ErrorKind::ConnectionReset);
     assert_eq!(TcpStream::connect(link.address()).unwrap_err().kind(), ErrorKind::ConnectionRefused);
+
     link.restore();
     plaintext(link.address(), &Points::new("instruments.left", 1, 1), 0..1).unwrap();
 }
@@ -188,9 +207,11 @@ fn a_slow_proxy_delays_each_way() {
     let one_way = Duration::from_millis(150);
     link.delay(one_way);
     let points = Points::new("instruments.delay", 1, 10);
-    let started = std::fs::metadata(Scratch::new("delay").path()).unwrap().modified().unwrap();
+
+    let started_at = std::fs::metadata(Scratch::new("delay").path()).unwrap().modified().unwrap();
     plaintext(link.address(), &points, points.all()).unwrap();
-    assert!(started.elapsed().unwrap() >= one_way, "the delay had no effect");
+
+    assert!(started_at.elapsed().unwrap() >= one_way, "the delay had no effect");
     assert_eq!(sink.ledger().distinct(), 10);
 }
 
@@ -201,14 +222,17 @@ fn a_throttled_proxy_keeps_to_its_rate() {
     let link = Proxy::before(listener.local_addr().unwrap());
     link.delay(Duration::from_millis(45));
     link.throttle(BYTES as u64);
+
     let mut sender = TcpStream::connect(link.address()).unwrap();
     let mut receiver = listener.accept().unwrap().0;
-    let reading = std::thread::spawn(move || receiver.read_to_end(&mut Vec::new()).unwrap());
-    let started = std::fs::metadata(Scratch::new("narrow").path()).unwrap().modified().unwrap();
+    let reader = std::thread::spawn(move || receiver.read_to_end(&mut Vec::new()).unwrap());
+
+    let started_at = std::fs::metadata(Scratch::new("narrow").path()).unwrap().modified().unwrap();
     sender.write_all(&vec![0; BYTES]).unwrap();
     sender.shutdown(Shutdown::Write).unwrap();
-    assert_eq!(reading.join().unwrap(), BYTES);
-    let elapsed = started.elapsed().unwrap();
+    assert_eq!(reader.join().unwrap(), BYTES);
+
+    let elapsed = started_at.elapsed().unwrap();
     // A busy machine may take longer.
     assert!((Duration::from_secs(1)..Duration::from_secs(20)).contains(&elapsed), "{elapsed:?}");
 }
@@ -222,20 +246,22 @@ fn a_child_process_ends_with_its_parent_and_when_dropped() {
     let mut parent = Process::command("bash");
     parent.args(["-c", "setpriv --pdeathsig KILL -- sleep 600 & echo $!; wait"]);
     let mut parent = Process::spawn("parent", &mut parent, &log);
+
     let child = until(LIMIT, "the child's id", || parent.log().trim().parse::<u32>());
-    let alive = |process: u32| std::path::Path::new(&format!("/proc/{process}/exe")).exists();
+    let is_alive = |process: u32| std::path::Path::new(&format!("/proc/{process}/exe")).exists();
     until(LIMIT, "setpriv to become sleep", || {
         let name = std::fs::read_to_string(format!("/proc/{child}/comm")).unwrap();
         when(name.trim() == "sleep", name)
     });
-    parent.kill();
-    until(LIMIT, "the child's end", || when(!alive(child), "alive"));
 
-    let dropped = Process::spawn("dropped", Process::command("sleep").arg("600"), &log);
-    let child = dropped.id();
-    assert!(alive(child));
-    drop(dropped);
-    assert!(!alive(child));
+    parent.kill();
+    until(LIMIT, "the child's end", || when(!is_alive(child), "alive"));
+
+    let sleeper = Process::spawn("dropped", Process::command("sleep").arg("600"), &log);
+    let child = sleeper.id();
+    assert!(is_alive(child));
+    drop(sleeper);
+    assert!(!is_alive(child));
 }
 
 #[test]
@@ -244,6 +270,7 @@ fn test_ports_are_unique_and_outside_the_range_of_outgoing_connections() {
     let mut numbers: Vec<u16> = ports.iter().map(Port::number).collect();
     numbers.sort_unstable();
     numbers.dedup();
+
     assert_eq!(numbers.len(), 50);
     assert!(numbers.iter().all(|number| (10_000..32_768).contains(number)), "{numbers:?}");
 }
@@ -258,6 +285,7 @@ fn a_timeout_says_what_was_awaited_and_what_was_seen() {
 fn a_scrape_is_read_by_series_and_by_name() {
     let text = "# HELP a help\n# TYPE a counter\na{to=\"x y\"} 1\na{to=\"z\"} 2.5\nab 7\n";
     let metrics = Metrics::parse(text);
+
     assert_eq!(metrics.get("a{to=\"x y\"}"), Some(1.0));
     assert_eq!(metrics.sum("a"), Some(3.5));
     assert_eq!(metrics.get("ab"), Some(7.0));

@@ -35,13 +35,19 @@ const LIMIT: Duration = Duration::from_secs(240);
 
 /// Logs in, sends a metric, and keeps the session open.
 async fn standing<S: AsyncRead + AsyncWrite + Unpin>(mut stream: S) -> S {
-    let said = "CONNECT\naccept-version:1.2\nhost:h\nheart-beat:0,0\n\n\0\
+    let frames = "CONNECT\naccept-version:1.2\nhost:h\nheart-beat:0,0\n\n\0\
                 SEND\ndestination:/queue/graphite\nreceipt:1\n\na 1 1700000000\0";
-    stream.write_all(said.as_bytes()).await.unwrap();
+    stream.write_all(frames.as_bytes()).await.unwrap();
     stream.flush().await.unwrap();
-    let mut heard = Vec::new();
-    while memchr::memmem::find(&heard, b"receipt-id:1").is_none() {
-        assert_ne!(stream.read_buf(&mut heard).await.unwrap(), 0, "{}", String::from_utf8_lossy(&heard));
+
+    let mut response = Vec::new();
+    while memchr::memmem::find(&response, b"receipt-id:1").is_none() {
+        assert_ne!(
+            stream.read_buf(&mut response).await.unwrap(),
+            0,
+            "{}",
+            String::from_utf8_lossy(&response)
+        );
     }
     stream
 }
@@ -60,61 +66,74 @@ fn rss_bytes(process: u32) -> usize {
     PROGRAM_BYTES + line.trim().trim_end_matches(" kB").parse::<usize>().unwrap() * 1024
 }
 
-/// Raises the soft file descriptor limit, and returns how many sessions it allows, up to `wanted`. Agents started later
+/// Raises the soft file descriptor limit, and returns how many sessions it allows, up to `target`. Agents started later
 /// inherit the limit.
-fn room_for(wanted: usize) -> usize {
+fn room_for(target: usize) -> usize {
     let mut limit = getrlimit(Resource::Nofile);
     limit.current = limit.maximum;
     setrlimit(Resource::Nofile, limit).unwrap();
-    let room =
+
+    let capacity =
         limit.maximum.map_or(usize::MAX, |files| usize::try_from(files.saturating_sub(OTHER_FILES)).unwrap());
     assert!(
-        room > 2 * AT_A_TIME,
-        "raise the hard limit on open files: {room} sessions say nothing of {wanted}"
+        capacity > 2 * AT_A_TIME,
+        "raise the hard limit on open files: {capacity} sessions say nothing of {target}"
     );
-    if room < wanted {
-        eprintln!("the limit on open files has room for {room} of {wanted} sessions, which stand for all");
+    if capacity < target {
+        eprintln!(
+            "the limit on open files has room for {capacity} of {target} sessions, which stand for all"
+        );
     }
-    wanted.min(room)
+
+    target.min(capacity)
 }
 
-/// Opens `sessions` idle producers at `agent`, and checks that [`PRODUCERS`] of them cost less than
-/// `bytes_max`.
+/// Opens `target` idle producers at `agent`, and checks that [`PRODUCERS`] of them cost less than `max_bytes`.
 async fn stand<S: AsyncRead + AsyncWrite + Unpin>(
     agent: &Packetboat,
-    sessions: usize,
-    bytes_max: usize,
+    target: usize,
+    max_bytes: usize,
     open: impl AsyncFn() -> S,
 ) {
-    let begin = async || standing(open().await).await;
+    let start_session = async || standing(open().await).await;
+
     // One-time allocations triggered by the first sessions do not count towards the per-session cost.
-    let mut standing = join_all((0..AT_A_TIME).map(|_| begin())).await;
-    let before = rss_bytes(agent.id());
-    let more = async {
-        while standing.len() < sessions {
-            standing.extend(join_all((0..AT_A_TIME).map(|_| begin())).await);
+    let mut sessions = join_all((0..AT_A_TIME).map(|_| start_session())).await;
+    let baseline_bytes = rss_bytes(agent.id());
+
+    let open_remaining = async {
+        while sessions.len() < target {
+            sessions.extend(join_all((0..AT_A_TIME).map(|_| start_session())).await);
         }
     };
-    tokio::time::timeout(LIMIT, more).await.unwrap();
-    let (after, stand) = (rss_bytes(agent.id()), standing.len());
-    let each = after.saturating_sub(before) / (stand - AT_A_TIME);
-    let all = after + each * PRODUCERS.saturating_sub(stand);
-    eprintln!("{after} bytes with {stand} sessions, {each} for each: {all} with {PRODUCERS}");
-    assert!(all < bytes_max, "{all} bytes with {PRODUCERS} sessions, of which {stand} stood");
-    for number in [0, stand / 2, stand - 1] {
-        let session = &mut standing[number];
+    tokio::time::timeout(LIMIT, open_remaining).await.unwrap();
+
+    let used_bytes = rss_bytes(agent.id());
+    let count = sessions.len();
+    let bytes_per_session = used_bytes.saturating_sub(baseline_bytes) / (count - AT_A_TIME);
+    let projected_bytes = used_bytes + bytes_per_session * PRODUCERS.saturating_sub(count);
+    eprintln!(
+        "{used_bytes} bytes with {count} sessions, {bytes_per_session} for each: {projected_bytes} with {PRODUCERS}"
+    );
+    assert!(
+        projected_bytes < max_bytes,
+        "{projected_bytes} bytes with {PRODUCERS} sessions, of which {count} were open"
+    );
+
+    for number in [0, count / 2, count - 1] {
+        let session = &mut sessions[number];
         session.write_all(b"SEND\ndestination:/queue/graphite\nreceipt:2\n\na 1 1700000000\0").await.unwrap();
         session.flush().await.unwrap();
         assert_ne!(session.read(&mut [0; 100]).await.unwrap(), 0, "the session is still open");
     }
 }
 
-/// Starts an agent with these settings for `listen` and `tls`.
-fn agent(scratch: &Scratch, listen: &str, http: &Port, tls: &str) -> Packetboat {
+/// Starts an agent with these settings for `listen` and `tls_setting`.
+fn agent(scratch: &Scratch, listen: &str, http: &Port, tls_setting: &str) -> Packetboat {
     let topology = scratch.write(
         "topology.yaml",
         &format!(
-            "mesh: test\nself_metrics: off\nagents:\n  edge:\n    listen: {{ {listen}, http: \"{}\" }}\n    spool: {{ dir: {} }}\n{tls}",
+            "mesh: test\nself_metrics: off\nagents:\n  edge:\n    listen: {{ {listen}, http: \"{}\" }}\n    spool: {{ dir: {} }}\n{tls_setting}",
             http.address(),
             scratch.path().join("spool").display(),
         ),
@@ -129,8 +148,11 @@ fn run(script: impl Future<Output = ()>) {
 #[test]
 #[ignore = "slow; tests/run includes it"]
 fn ten_thousand_idle_producers_use_little_memory() {
-    let (scratch, stomp, http) = (Scratch::new("standing"), Port::free(), Port::free());
+    let scratch = Scratch::new("standing");
+    let stomp = Port::free();
+    let http = Port::free();
     let sessions = room_for(PRODUCERS);
+
     let agent = agent(&scratch, &format!("stomp: \"{}\"", stomp.address()), &http, "");
     run(stand(&agent, sessions, 100 * MIB, async || dial(stomp.address()).await));
 }
@@ -138,18 +160,21 @@ fn ten_thousand_idle_producers_use_little_memory() {
 #[test]
 #[ignore = "slow; tests/run includes it"]
 fn ten_thousand_idle_producers_over_tls_use_little_memory() {
-    let (scratch, stomp, http) = (Scratch::new("tls_standing"), Port::free(), Port::free());
+    let scratch = Scratch::new("tls_standing");
+    let stomp = Port::free();
+    let http = Port::free();
     let ca = Authority::new("our ca");
-    let own = ca.issue(Leaf::named(&["127.0.0.1"])).files(scratch.path(), "server");
+    let server = ca.issue(Leaf::named(&["127.0.0.1"])).files(scratch.path(), "server");
     let client = ca.issue(Leaf::named(&["web-1.test"])).files(scratch.path(), "client");
     let ca = ca.file(scratch.path(), "ca");
     let tls = format!(
         "    tls: {{ cert: {}, key: {}, client_ca: {} }}\n",
-        own.cert.display(),
-        own.key.display(),
+        server.cert.display(),
+        server.key.display(),
         ca.display()
     );
     let sessions = room_for(TLS_PRODUCERS);
+
     let agent = agent(&scratch, &format!("stomp+tls: \"{}\"", stomp.address()), &http, &tls);
     run(async {
         let files = TlsFiles::read(&TlsClient { ca: Some(ca), identity: Some(client) }).await.unwrap();

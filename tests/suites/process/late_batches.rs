@@ -82,12 +82,13 @@ fn waits(agent: &Packetboat, link: &str, expected: usize) {
 #[ignore = "slow; tests/run includes it"]
 fn thousands_of_late_batches_are_taken_once() {
     let mesh = SenderAndHub::new();
-    let (through, own) = (mesh.link.address().to_string(), mesh.deployment.node("hub").stomp().to_string());
-    let hubs = mesh.topology("hub.yaml", &own, "hub");
-    let hub = mesh.deployment.start_agent("hub", &hubs);
-    let start = |topology: &PathBuf| mesh.deployment.start_agent("sender", topology);
+    let proxy_address = mesh.link.address().to_string();
+    let hub_address = mesh.deployment.node("hub").stomp().to_string();
+    let hub_topology = mesh.topology("hub.yaml", &hub_address, "hub");
+    let hub = mesh.deployment.start_agent("hub", &hub_topology);
+    let start_sender = |topology: &PathBuf| mesh.deployment.start_agent("sender", topology);
 
-    let mut sender = start(&mesh.topology("before.yaml", &through, "nowhere"));
+    let mut sender = start_sender(&mesh.topology("before.yaml", &proxy_address, "nowhere"));
     mesh.fill("/queue/graphite");
     mesh.fill("/queue/b");
     waits(&sender, "early:/queue/b", 0);
@@ -95,17 +96,16 @@ fn thousands_of_late_batches_are_taken_once() {
     assert!(sender.terminate(LIMIT).success());
 
     mesh.link.hold_after_bytes(Direction::Down, BROKEN_AFTER_BYTES);
-    let sender = start(&mesh.topology("after.yaml", &through, "hub"));
+    let sender = start_sender(&mesh.topology("after.yaml", &proxy_address, "hub"));
     until(LIMIT, "receipts that do not arrive", || when(mesh.link.is_held(), mesh.link.bytes_down()));
     mesh.link.reset_all();
     mesh.link.restore();
     waits(&sender, "late", 0);
 
-    assert!(
-        hub.metrics().sum("packetboat_duplicate_batches_total") > Some(0.0),
-        "some batches arrived twice"
-    );
+    let duplicates = hub.metrics().sum("packetboat_duplicate_batches_total");
+    assert!(duplicates.is_some_and(|count| count > 0.0), "some batches arrived twice");
     assert_eq!(hub.status()["spool"]["accepted"]["lines"], 2 * BATCHES);
+
     let dir = mesh.deployment.path("hub");
     let export = command(&["spool", "export", "--dir", dir.to_str().unwrap()]).stdout;
     let lines: HashSet<&[u8]> = export.split(|&byte| byte == b'\n').filter(|line| !line.is_empty()).collect();

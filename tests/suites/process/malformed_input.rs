@@ -10,23 +10,24 @@ use std::time::Duration;
 const LIMIT: Duration = Duration::from_secs(60);
 
 /// Sends `bytes` over TCP and returns the response. A client that expects a response does not half-close.
-fn exchange(to: SocketAddr, bytes: &[u8], half_close: bool) -> String {
-    let mut client = TcpStream::connect(to).unwrap();
+fn exchange(address: SocketAddr, bytes: &[u8], half_close: bool) -> String {
+    let mut client = TcpStream::connect(address).unwrap();
     client.set_read_timeout(Some(LIMIT)).unwrap();
     client.write_all(bytes).unwrap();
     if half_close {
         client.shutdown(Shutdown::Write).unwrap();
     }
-    let mut answer = String::new();
-    client.read_to_string(&mut answer).unwrap();
-    answer
+
+    let mut response = String::new();
+    client.read_to_string(&mut response).unwrap();
+    response
 }
 
 /// Sends a POST with additional `headers` and returns the response.
-fn post(to: SocketAddr, path: &str, headers: &str, body: &[u8]) -> String {
+fn post(address: SocketAddr, path: &str, headers: &str, body: &[u8]) -> String {
     let length = body.len();
     let head = format!(
         "POST {path} HTTP/1.1\r\nHost: edge\r\nConnection: close\r\n{headers}Content-Length: {length}\r\n\r\n"
     );
-    exchange(to, &[head.as_bytes(), body].concat(), false)
+    exchange(address, &[head.as_bytes(), body].concat(), false)
 }

@@ -18,33 +18,46 @@ const WRAPPERS: [&str; 3] = ["sudo", "runuser", "setpriv"];
 const TOP: [&str; 6] = ["mesh:", "queue:", "queues:", "brokers:", "agents:", "consumers:"];
 
 /// Expands a fragment into a complete topology.
-fn whole(part: &str) -> String {
-    let has = |key: &str| part.lines().any(|line| line.starts_with(key));
-    if has("mesh:") {
-        return part.to_owned();
+fn whole(fragment: &str) -> String {
+    let has_key = |key: &str| fragment.lines().any(|line| line.starts_with(key));
+    if has_key("mesh:") {
+        return fragment.to_owned();
     }
+
     let mut text = "mesh: manual\n".to_owned();
-    if !has("brokers:") && ["to: eu", "from: eu"].iter().any(|use_of_eu| part.contains(use_of_eu)) {
+    if !has_key("brokers:") && ["to: eu", "from: eu"].iter().any(|reference| fragment.contains(reference)) {
         text += "brokers: { eu: { urls: [stomp://mq.eu.example.net] } }\n";
     }
-    if !TOP.iter().any(|key| has(key)) {
+
+    if !TOP.iter().any(|key| has_key(key)) {
         text += "agents:\n  edge:\n";
-        part.lines().for_each(|line| text += &format!("    {line}\n"));
+        for line in fragment.lines() {
+            text += &format!("    {line}\n");
+        }
         return text;
     }
-    if !has("agents:") {
+
+    if !has_key("agents:") {
         text += "agents: { edge: {} }\n";
     }
-    text + part
+    text + fragment
 }
 
 /// Extracts the Packetboat command line. Returns `None` if the command runs another program.
 fn call(words: &[String]) -> Option<&[String]> {
-    let at = words.iter().rposition(|word| word == "packetboat")?;
+    let position = words.iter().rposition(|word| word == "packetboat")?;
+    if position == 0 {
+        return Some(words);
+    }
+
     let is_wrapped = WRAPPERS.contains(&words[0].as_str());
     // If an option follows, `packetboat` is the user name passed to the wrapper.
-    let is_user = words.get(at + 1).is_none_or(|next| next.starts_with('-'));
-    (at == 0 || is_wrapped && !is_user).then_some(&words[at..])
+    let is_user = words.get(position + 1).is_none_or(|next| next.starts_with('-'));
+    if !is_wrapped || is_user {
+        return None;
+    }
+
+    Some(&words[position..])
 }
 
 /// The commands in the page's shell blocks, without their output.
@@ -52,8 +65,8 @@ fn scripts(page: &Page) -> Vec<String> {
     let script = |block: Block| match &*block.kind {
         "sh" => Some(block.text),
         "console" => {
-            let typed = block.text.lines().filter_map(|line| line.strip_prefix("$ "));
-            Some(typed.flat_map(|line| [line, "\n"]).collect())
+            let command_lines = block.text.lines().filter_map(|line| line.strip_prefix("$ "));
+            Some(command_lines.flat_map(|line| [line, "\n"]).collect())
         }
         _ => None,
     };
@@ -63,7 +76,7 @@ fn scripts(page: &Page) -> Vec<String> {
 #[test]
 fn every_topology_is_valid() {
     let scratch = Scratch::new("manual");
-    let mut faults = String::new();
+    let mut errors = String::new();
     let mut count = 0;
     for page in Page::all() {
         for block in page.blocks().iter().filter(|block| block.kind == "yaml") {
@@ -71,33 +84,37 @@ fn every_topology_is_valid() {
             let text = whole(&block.text);
             let file = scratch.write("topology.yaml", &text).display().to_string();
             let check = ["packetboat", "topology", "check", &file].map(str::to_owned);
-            if let (false, said) = packetboat(&check, scratch.path()) {
-                faults += &format!("{}:\n{text}{said}\n", page.path.display());
+            if let (false, output) = packetboat(&check, scratch.path()) {
+                errors += &format!("{}:\n{text}{output}\n", page.path.display());
             }
         }
     }
-    assert!(faults.is_empty(), "{faults}");
+
+    assert!(errors.is_empty(), "{errors}");
     assert!(count > 10, "only {count} topologies were found");
 }
 
 #[test]
 fn the_program_takes_every_command() {
-    let mut faults = String::new();
+    let mut errors = String::new();
     let mut count = 0;
     for page in Page::all() {
-        let typed: Vec<_> = scripts(&page).iter().flat_map(|script| commands(script)).collect();
+        let block_commands: Vec<_> = scripts(&page).iter().flat_map(|script| commands(script)).collect();
         // Prose mentions commands without their required arguments, so append `--help`.
-        let help = |text: String| commands(&(text + " --help")).swap_remove(0);
-        let named = page.inline().into_iter().filter(|text| text.starts_with("packetboat ")).map(help);
-        for words in typed.into_iter().chain(named) {
+        let with_help = |text: String| commands(&(text + " --help")).swap_remove(0);
+        let inline_commands =
+            page.inline().into_iter().filter(|text| text.starts_with("packetboat ")).map(with_help);
+
+        for words in block_commands.into_iter().chain(inline_commands) {
             let Some(call) = call(&words) else { continue };
             count += 1;
-            if let Err(fault) = agent::cli::check_arguments(call) {
-                faults += &format!("{}: {}\n{fault}\n", page.path.display(), call.join(" "));
+            if let Err(error) = agent::cli::check_arguments(call) {
+                errors += &format!("{}: {}\n{error}\n", page.path.display(), call.join(" "));
             }
         }
     }
-    assert!(faults.is_empty(), "{faults}");
+
+    assert!(errors.is_empty(), "{errors}");
     assert!(count > 50, "only {count} commands were found");
 }
 
@@ -105,12 +122,13 @@ fn the_program_takes_every_command() {
 #[test]
 fn questions_about_a_topology_have_the_answers_of_the_page() {
     let page = Page::of_manual("topology.md");
-    let answered = page.blocks().into_iter().filter(|block| block.kind == "console");
+    let console_blocks = page.blocks().into_iter().filter(|block| block.kind == "console");
+
     let mut count = 0;
-    for block in answered {
-        let (typed, answer) = block.text.split_once('\n').unwrap();
-        let words = commands(typed.strip_prefix("$ ").unwrap()).swap_remove(0);
-        assert_eq!(packetboat(&words, Path::new(ROOT)), (true, answer.to_owned()));
+    for block in console_blocks {
+        let (command_line, expected_output) = block.text.split_once('\n').unwrap();
+        let words = commands(command_line.strip_prefix("$ ").unwrap()).swap_remove(0);
+        assert_eq!(packetboat(&words, Path::new(ROOT)), (true, expected_output.to_owned()));
         count += 1;
     }
     assert_ne!(count, 0);
@@ -121,28 +139,30 @@ fn every_link_leads_to_a_page_and_a_heading() {
     let mut pages = Page::all();
     pages.extend(Page::of_folder("deploy"));
     pages.extend(Page::of_folder(".").filter(|page| !page.path.ends_with("README.md")));
-    let mut faults = Vec::new();
+
+    let mut broken_links = Vec::new();
     for page in &pages {
         for link in page.links() {
             let (file, anchor) = link.split_once('#').unwrap_or((&link, ""));
             let folder = page.path.parent().unwrap();
             let target = if file.is_empty() { page.path.clone() } else { folder.join(file) };
-            let leads =
+            let is_valid =
                 target.exists() && (anchor.is_empty() || Page::read(target).anchors().contains(anchor));
-            if !leads {
-                faults.push(format!("{}: {link}", page.path.display()));
+            if !is_valid {
+                broken_links.push(format!("{}: {link}", page.path.display()));
             }
         }
     }
-    assert!(faults.is_empty(), "{faults:#?}");
+
+    assert!(broken_links.is_empty(), "{broken_links:#?}");
 }
 
 #[test]
 fn the_readme_lists_every_page() {
-    let listed = Page::read(Path::new(ROOT).join("README.md")).section("Manual").links();
+    let readme_links = Page::read(Path::new(ROOT).join("README.md")).section("Manual").links();
     let name = |page: Page| format!("docs/{}", page.path.file_name().unwrap().display());
     let missing: Vec<String> =
-        Page::of_folder("docs").map(name).filter(|page| !listed.contains(page)).collect();
+        Page::of_folder("docs").map(name).filter(|page| !readme_links.contains(page)).collect();
     assert_eq!(missing, [""; 0]);
 }
 
@@ -153,10 +173,12 @@ fn only_the_table_of_versions_names_commits() {
     for commit in include_str!("../../fixtures/released/commits.txt").lines() {
         assert!(table.contains(commit), "the table of versions lacks {commit}");
     }
+
     let changelog = Page::read(Path::new(ROOT).join("CHANGELOG.md"));
     for text in [&table, &changelog.text] {
         assert!(text.contains(env!("CARGO_PKG_VERSION")), "this version is missing in {text}");
     }
+
     let is_commit = |word: &String| word.len() == 7 && word.chars().all(|char| char.is_ascii_hexdigit());
     for mut page in Page::all().into_iter().chain([changelog]) {
         page.text = page.text.replace(&table, "");
@@ -171,8 +193,9 @@ fn the_package_has_every_page_that_a_text_names() {
     let mut search = Command::new("grep");
     search.args(["-rhoE", &format!("{INSTALLED}[A-Za-z0-9_./-]+[a-z0-9]"), "deploy", "docs", "agent"]);
     let output = search.current_dir(ROOT).output().unwrap();
-    let found = String::from_utf8(output.stdout).unwrap();
-    let pages: BTreeSet<&str> = found.lines().filter_map(|path| path.strip_prefix(INSTALLED)).collect();
+    let paths = String::from_utf8(output.stdout).unwrap();
+
+    let pages: BTreeSet<&str> = paths.lines().filter_map(|path| path.strip_prefix(INSTALLED)).collect();
     let missing: Vec<&str> =
         pages.iter().copied().filter(|page| !Path::new(ROOT).join(page).exists()).collect();
     // `cargo deb` generates this file from CHANGELOG.md.
@@ -182,17 +205,31 @@ fn the_package_has_every_page_that_a_text_names() {
 /// The reference documents every key in the JSON Schema.
 #[test]
 fn every_key_of_a_topology_is_explained() {
-    fn keys(schema: &Value, found: &mut BTreeSet<String>) {
+    fn collect_keys(schema: &Value, keys: &mut BTreeSet<String>) {
         if let Some(properties) = schema["properties"].as_object() {
-            found.extend(properties.keys().cloned());
+            keys.extend(properties.keys().cloned());
         }
-        let parts = schema.as_object().into_iter().flat_map(|map| map.values());
-        parts.chain(schema.as_array().into_iter().flatten()).for_each(|part| keys(part, found));
+
+        match schema {
+            Value::Object(fields) => {
+                for field in fields.values() {
+                    collect_keys(field, keys);
+                }
+            }
+            Value::Array(items) => {
+                for item in items {
+                    collect_keys(item, keys);
+                }
+            }
+            _ => {}
+        }
     }
+
     let schema = fs::read_to_string(Path::new(ROOT).join("deploy/topology.schema.json")).unwrap();
     let mut missing = BTreeSet::new();
-    keys(&serde_json::from_str(&schema).unwrap(), &mut missing);
+    collect_keys(&serde_json::from_str(&schema).unwrap(), &mut missing);
     assert!(missing.len() > 50, "{missing:?}");
+
     for page in ["topology.md", "senders.md", "security.md", "rules.md", "clusters.md"] {
         let page = Page::of_manual(page);
         let words = page.inline().join(" ");
@@ -204,19 +241,20 @@ fn every_key_of_a_topology_is_explained() {
 
 #[test]
 fn the_sum_of_the_limits_fits_into_the_unit() {
-    let (page, unit) = (
-        include_str!("../../../docs/limits.md"),
-        include_str!("../../../deploy/systemd/packetboat@.service"),
-    );
+    let page = include_str!("../../../docs/limits.md");
+    let unit = include_str!("../../../deploy/systemd/packetboat@.service");
+
     let section = page.split("\n## ").find(|section| section.starts_with("Worst-case memory")).unwrap();
-    let mib = |row: &str| row.rsplit('|').nth(1)?.trim_matches([' ', '*']).parse::<u32>().ok();
-    let mut parts: Vec<u32> = section.lines().filter_map(mib).collect();
-    let all = parts.pop().unwrap();
-    assert_eq!(parts.iter().sum::<u32>(), all);
+    let parse_mib = |row: &str| row.rsplit('|').nth(1)?.trim_matches([' ', '*']).parse::<u32>().ok();
+    let mut limits_mib: Vec<u32> = section.lines().filter_map(parse_mib).collect();
+    let total_mib = limits_mib.pop().unwrap();
+    assert_eq!(limits_mib.iter().sum::<u32>(), total_mib);
+
     let setting = |key: &str| unit.lines().find(|line| line.starts_with(key)).unwrap();
     assert!(page.contains(setting("MemoryMax=")) && page.contains(setting("LimitNOFILE=")));
-    let gib: u32 = setting("MemoryMax=").trim_matches(|char: char| !char.is_ascii_digit()).parse().unwrap();
-    assert!(all <= gib * 1024);
+    let max_gib: u32 =
+        setting("MemoryMax=").trim_matches(|char: char| !char.is_ascii_digit()).parse().unwrap();
+    assert!(total_mib <= max_gib * 1024);
 }
 
 #[test]

@@ -35,7 +35,8 @@ fn random_bytes(seed: u64, count: usize) -> Vec<u8> {
 fn random_bytes_on_every_port_do_not_disturb_an_agent() {
     let (fixture, topology) = fixture("garbage");
     let mut agent = fixture.agent(&topology);
-    let openings: [&[u8]; 6] = [
+
+    let prefixes: [&[u8]; 6] = [
         b"",
         b"CONNECT\naccept-version:1.2\nhost:/\n\n\0",
         b"SEND\ncontent-length:18446744073709551615\n\n",
@@ -44,30 +45,38 @@ fn random_bytes_on_every_port_do_not_disturb_an_agent() {
         b"a 1 1700000000",
     ];
     for seed in 0..60_u64 {
-        let turn = usize::try_from(seed).unwrap_or_default();
-        let opening = openings[turn % openings.len()];
+        let index = usize::try_from(seed).unwrap_or_default();
+        let prefix = prefixes[index % prefixes.len()];
         for port in [fixture.stomp(), fixture.graphite(), fixture.http()] {
-            throw(port, opening, &random_bytes(seed, 1 << (seed % 18)));
+            throw(port, prefix, &random_bytes(seed, 1 << (seed % 18)));
         }
     }
+
     let udp = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
     for seed in 0..500_u64 {
         let datagram = random_bytes(seed, (seed * 131 % 60_000) as usize);
         // A datagram that the kernel rejects counts as lost in transit.
         udp.send_to(&datagram, fixture.graphite()).ok();
     }
+
     serves(&fixture, &mut agent);
     assert!(agent.metrics().sum("packetboat_rejected_metrics_total").unwrap() > 100.0, "it is counted");
     assert_log_is_short(&agent);
 }
 
-/// Sends `bytes` after `opening` over a new connection. The agent may close the connection or wait for more.
-fn throw(port: SocketAddr, opening: &[u8], bytes: &[u8]) {
+/// Sends `bytes` after `prefix` over a new connection. The agent may close the connection or wait for more.
+fn throw(port: SocketAddr, prefix: &[u8], bytes: &[u8]) {
     let mut stream = TcpStream::connect(port).unwrap();
     stream.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
+
     // The agent may close the connection at any point.
-    let sent = stream.write_all(opening).and_then(|()| stream.write_all(bytes));
-    if sent.and_then(|()| stream.shutdown(Shutdown::Write)).is_ok() {
+    if stream.write_all(prefix).is_err() {
+        return;
+    }
+    if stream.write_all(bytes).is_err() {
+        return;
+    }
+    if stream.shutdown(Shutdown::Write).is_ok() {
         stream.read_to_end(&mut Vec::new()).ok();
     }
 }
@@ -76,7 +85,7 @@ fn throw(port: SocketAddr, opening: &[u8], bytes: &[u8]) {
 fn silent_and_half_finished_connections_do_not_block_others() {
     let (fixture, topology) = fixture("half-open");
     let mut agent = fixture.agent(&topology);
-    let halves: [(SocketAddr, &[u8]); 6] = [
+    let partial_requests: [(SocketAddr, &[u8]); 6] = [
         (fixture.stomp(), b""),
         (fixture.stomp(), b"CONNECT\naccept-ver"),
         (
@@ -87,10 +96,16 @@ fn silent_and_half_finished_connections_do_not_block_others() {
         (fixture.graphite(), b"half.a.line 1"),
         (fixture.http(), b"GET /metr"),
     ];
-    let open: Vec<TcpStream> =
-        halves.iter().cycle().take(600).map(|(port, half)| open(*port, half)).collect();
+
+    let connections: Vec<TcpStream> = partial_requests
+        .iter()
+        .cycle()
+        .take(600)
+        .map(|(port, partial_request)| open(*port, partial_request))
+        .collect();
     serves(&fixture, &mut agent);
-    drop(open);
+
+    drop(connections);
     serves(&fixture, &mut agent);
     assert_log_is_short(&agent);
     assert_eq!(fixture.sink.ledger().times("a", 1), 0, "half a line does not count as a line");
@@ -103,16 +118,18 @@ fn silent_connections_do_not_block_health_probes() {
     let mut limit = getrlimit(Resource::Nofile);
     limit.current = limit.maximum;
     setrlimit(Resource::Nofile, limit).unwrap();
+
     let (fixture, topology) = fixture("silent");
     let agent = fixture.agent(&topology);
     let _silent: Vec<TcpStream> = (0..1100).map(|_| open(fixture.http(), b"")).collect();
+
     assert_eq!(agent.get("/healthz").unwrap(), (200, "alive\n".to_owned()));
     assert!(agent.metrics().sum("packetboat_backlog_metrics").is_some());
 }
 
-fn open(port: SocketAddr, half: &[u8]) -> TcpStream {
+fn open(port: SocketAddr, partial_request: &[u8]) -> TcpStream {
     let mut stream = TcpStream::connect(port).unwrap();
-    stream.write_all(half).unwrap();
+    stream.write_all(partial_request).unwrap();
     stream
 }
 
@@ -121,21 +138,28 @@ fn without_free_file_descriptors_an_agent_waits_and_recovers() {
     let (fixture, topology) = fixture("descriptors");
     let mut agent = fixture.start(&topology, &["prlimit", "--nofile=64:64"]);
     agent.ready();
-    let open: Vec<TcpStream> =
+
+    let connections: Vec<TcpStream> =
         [fixture.stomp(), fixture.graphite()].iter().cycle().take(200).map(|&port| open(port, b"")).collect();
     until(LIMIT, "the agent to run out of file descriptors", || {
         let count = std::fs::read_dir(format!("/proc/{}/fd", agent.id())).unwrap().count();
         when(count >= 64, count)
     });
     shortage(Duration::from_secs(3));
+
     assert!(agent.is_running());
     let log = agent.log();
-    let told = log.lines().filter(|line| line.contains("accept failed, retrying")).count();
-    assert!((1..=2).contains(&told), "each listener logs the failure once, not at each attempt: {log}");
-    drop(open);
+    let failure_count = log.lines().filter(|line| line.contains("accept failed, retrying")).count();
+    assert!(
+        (1..=2).contains(&failure_count),
+        "each listener logs the failure once, not at each attempt: {log}"
+    );
+
+    drop(connections);
     agent.ready();
     wait_until_the_crowd_is_gone(&fixture, &agent);
     serves(&fixture, &mut agent);
+
     assert!(agent.log().contains("accepting connections again"), "{}", agent.log());
     assert_log_is_short(&agent);
     assert!(agent.terminate(LIMIT).success());
@@ -146,6 +170,7 @@ fn without_free_file_descriptors_an_agent_waits_and_recovers() {
 fn wait_until_the_crowd_is_gone(fixture: &AgentFixture, agent: &Packetboat) {
     drop(plaintext(fixture.graphite(), &Points::new("none", 1, 1), 0..0));
     drop(Stomp::connect(fixture.stomp(), &[]));
+
     until(LIMIT, "the end of all connections", || {
         let metrics = agent.metrics();
         let open = ["graphite", "stomp"]
@@ -155,19 +180,20 @@ fn wait_until_the_crowd_is_gone(fixture: &AgentFixture, agent: &Packetboat) {
 }
 
 /// Sleeps, because the file descriptor shortage must last a fixed time and there is no event to wait for.
-fn shortage(length: Duration) {
+fn shortage(duration: Duration) {
     #[expect(clippy::disallowed_methods, reason = "descriptors are to be short for so long in real time")]
-    std::thread::sleep(length);
+    std::thread::sleep(duration);
 }
 
 /// Checks that well-behaved clients get their receipts, and that their metrics arrive.
 fn serves(fixture: &AgentFixture, agent: &mut Packetboat) {
-    let served = fixture.sink.ledger().lines();
-    let points = Points::new(&format!("good.{served}"), 10, 100);
+    let delivered_lines = fixture.sink.ledger().lines();
+    let points = Points::new(&format!("good.{delivered_lines}"), 10, 100);
     plaintext(fixture.graphite(), &points, 0..50).unwrap();
     let mut session = Stomp::connect(fixture.stomp(), &[]).unwrap();
     session.send(QUEUE, points.lines(50..100).as_bytes()).unwrap();
     session.disconnect().unwrap();
+
     fixture.drained(agent);
     assert_eq!(fixture.sink.ledger().compare(&points, points.all()).missing, [0; 0]);
     assert_eq!(fixture.sink.ledger().bad(), [""; 0], "no bad line reaches the sink");

@@ -18,19 +18,24 @@ const LIMIT: Duration = Duration::from_secs(120);
 fn problem(agent: &Packetboat, subject: &str, text: &str) -> Value {
     until(LIMIT, &format!("{subject}: {text}"), || {
         let status = agent.status();
-        let begins = |value: &Value, with: &str| value.as_str().is_some_and(|value| value.starts_with(with));
+        let starts_with =
+            |value: &Value, prefix: &str| value.as_str().is_some_and(|value| value.starts_with(prefix));
+
         let problems = status["problems"].as_array().cloned().unwrap_or_default();
-        let found =
-            problems.into_iter().find(|it| begins(&it["subject"], subject) && begins(&it["text"], text));
-        found.ok_or(status["problems"].clone())
+        for problem in problems {
+            if starts_with(&problem["subject"], subject) && starts_with(&problem["text"], text) {
+                return Ok(problem);
+            }
+        }
+        Err(status["problems"].clone())
     })
 }
 
-/// Waits until the latest outage is in `state` and its timestamp field `has` is set.
-fn outage(agent: &Packetboat, state: &str, has: &str) -> Value {
-    until(LIMIT, &format!("an outage, {state}, with {has}"), || {
+/// Waits until the latest outage is in `state` and its timestamp field `field` is set.
+fn outage(agent: &Packetboat, state: &str, field: &str) -> Value {
+    until(LIMIT, &format!("an outage, {state}, with {field}"), || {
         let latest = agent.status()["outages"][0].clone();
-        if latest["state"] == state && latest[has].is_i64() { Ok(latest) } else { Err(latest) }
+        if latest["state"] == state && latest[field].is_i64() { Ok(latest) } else { Err(latest) }
     })
 }
 
@@ -42,34 +47,40 @@ fn a_cut_link_is_named_with_a_remedy_and_its_outage_survives_a_restart() {
     let points = Points::new("cut", 10, 1000);
     plaintext(fixture.graphite(), &points, 0..100).unwrap();
     fixture.drained(&agent);
+
     fixture.sink.proxy().leave();
     plaintext(fixture.graphite(), &points, 100..1000).unwrap();
 
     let subject = format!("link {LINK}");
-    let down = problem(&agent, &subject, "down for ");
-    assert!(down["text"].as_str().unwrap().ends_with("; 900 metrics waiting"), "{down}");
-    let remedy = down["remedy"].as_str().unwrap();
-    assert!(remedy.contains("Connection refused") && remedy.contains("systemctl status"), "{down}");
-    let began = outage(&agent, "down", "began_ms");
-    assert_eq!(began["link"], LINK);
-    assert_eq!(began["waited_lines"], 900);
+    let link_problem = problem(&agent, &subject, "down for ");
+    assert!(link_problem["text"].as_str().unwrap().ends_with("; 900 metrics waiting"), "{link_problem}");
+    let remedy = link_problem["remedy"].as_str().unwrap();
+    assert!(remedy.contains("Connection refused") && remedy.contains("systemctl status"), "{link_problem}");
+
+    let open_outage = outage(&agent, "down", "began_ms");
+    assert_eq!(open_outage["link"], LINK);
+    assert_eq!(open_outage["waited_lines"], 900);
 
     agent.kill();
     agent.restart();
     agent.ready();
-    let still = problem(&agent, &subject, "down for ");
-    assert_eq!(still["since_ms"], began["began_ms"], "the restart does not begin a new outage");
+    let problem_after_restart = problem(&agent, &subject, "down for ");
+    assert_eq!(
+        problem_after_restart["since_ms"], open_outage["began_ms"],
+        "the restart does not begin a new outage"
+    );
 
     fixture.sink.proxy().restore();
     fixture.drained(&agent);
-    let drained = outage(&agent, "down", "drained_ms");
-    assert_eq!(drained["began_ms"], began["began_ms"]);
+    let closed_outage = outage(&agent, "down", "drained_ms");
+    assert_eq!(closed_outage["began_ms"], open_outage["began_ms"]);
+
     assert!(agent.terminate(LIMIT).success());
-    let listed = command(&["outages", "--dir", &fixture.spool().display().to_string()]);
-    let listed = String::from_utf8(listed.stdout).unwrap();
-    let row = listed.lines().find(|line| line.starts_with(LINK)).unwrap_or_else(|| panic!("{listed}"));
-    assert!(row.contains(" 900 ") && row.contains("down"), "{listed}");
-    assert!(listed.contains("Packetboat dropped no metrics"), "{listed}");
+    let output = command(&["outages", "--dir", &fixture.spool().display().to_string()]);
+    let output = String::from_utf8(output.stdout).unwrap();
+    let row = output.lines().find(|line| line.starts_with(LINK)).unwrap_or_else(|| panic!("{output}"));
+    assert!(row.contains(" 900 ") && row.contains("down"), "{output}");
+    assert!(output.contains("Packetboat dropped no metrics"), "{output}");
 }
 
 #[test]
@@ -81,12 +92,14 @@ fn a_link_that_swallows_everything_is_named_with_a_remedy() {
     let points = Points::new("swallowed", 10, 1000);
     plaintext(fixture.graphite(), &points, 0..100).unwrap();
     fixture.drained(&agent);
+
     fixture.sink.proxy().hold();
     plaintext(fixture.graphite(), &points, 100..1000).unwrap();
 
-    let stalled = problem(&agent, &format!("link {LINK}"), "stalled for ");
-    assert!(stalled["remedy"].as_str().unwrap().contains("`nc -vz "), "{stalled}");
+    let stall_problem = problem(&agent, &format!("link {LINK}"), "stalled for ");
+    assert!(stall_problem["remedy"].as_str().unwrap().contains("`nc -vz "), "{stall_problem}");
     outage(&agent, "stalled", "began_ms");
+
     fixture.sink.proxy().restore();
     fixture.drained(&agent);
     outage(&agent, "stalled", "drained_ms");
@@ -98,12 +111,14 @@ fn clients_that_send_garbage_are_named() {
     let fixture = AgentFixture::new("named");
     let topology = fixture.topology(&format!("dir: {}", fixture.spool().display()));
     let mut agent = fixture.agent(&topology);
+
     TcpStream::connect(fixture.graphite()).unwrap().write_all(b"this is not a metric\n").unwrap();
-    let garbage = problem(&agent, "client 127.0.0.1", "sending invalid lines: 1 rejected");
+    let client_problem = problem(&agent, "client 127.0.0.1", "sending invalid lines: 1 rejected");
     assert!(
-        garbage["remedy"].as_str().unwrap().contains("packetboat spool dead-letters --dir "),
-        "{garbage}"
+        client_problem["remedy"].as_str().unwrap().contains("packetboat spool dead-letters --dir "),
+        "{client_problem}"
     );
+
     TcpStream::connect(fixture.stomp()).unwrap().write_all(b"GET / HTTP/1.1\r\n\r\n\0").unwrap();
     problem(&agent, "client 127.0.0.1", "sessions failing: 1 rejected");
     assert!(agent.terminate(LIMIT).success());

@@ -90,25 +90,29 @@ impl HubWithPeers {
         let hub = deployment.start_agent("hub", &topology);
         let real = deployment.start_agent("real", &topology);
 
-        let mut played = Vec::new();
+        let mut simulated_peers = Vec::new();
         for name in peer_names {
             let headers = [("packetboat-wire", "1"), ("packetboat-node", &name)];
             let session = Stomp::connect(deployment.node("hub").stomp(), &headers).unwrap();
-            played.push(Played { name, session });
+            simulated_peers.push(Played { name, session });
         }
 
-        Self { real, hub, core, played, topology, sink, deployment }
+        Self { real, hub, core, played: simulated_peers, topology, sink, deployment }
     }
 
     /// Restarts each peer and sends one point from it.
     fn restart_all(&mut self, points: &Points, start: usize) {
         let first = start * (self.played.len() + 1);
-        for (played, point) in self.played.iter_mut().zip(first + 1..) {
-            played.send(point, 1, now_seconds() * 1000, &points.lines(point..point + 1));
+        for (peer, point) in self.played.iter_mut().zip(first + 1..) {
+            peer.send(point, 1, now_seconds() * 1000, &points.lines(point..point + 1));
         }
         self.restart_real(points, first);
-        self.played.iter_mut().for_each(Played::receipt);
+
+        for peer in &mut self.played {
+            peer.receipt();
+        }
         drained(&self.hub, "core");
+
         // The small spool of `core` drops its oldest batches if the test outruns its link.
         until(LIMIT, "a short backlog", || {
             let backlog = self.core.backlog("sink");
@@ -120,6 +124,7 @@ impl HubWithPeers {
         self.real.kill();
         self.real.restart();
         self.real.ready();
+
         plaintext(self.deployment.node("real").graphite(), points, point..point + 1).unwrap();
         drained(&self.real, "hub");
     }
@@ -127,8 +132,10 @@ impl HubWithPeers {
     fn check_arrived_once(&self, points: &Points) {
         drained(&self.hub, "core");
         drained(&self.core, "sink");
+
         let comparison = self.sink.ledger().compare(points, points.all());
-        assert_eq!((comparison.missing.len(), comparison.altered.len()), (0, 0));
+        assert_eq!(comparison.missing.len(), 0);
+        assert_eq!(comparison.altered.len(), 0);
         assert_eq!(self.core.status()["spool"]["accepted"]["lines"], points.count());
     }
 
@@ -150,37 +157,47 @@ impl HubWithPeers {
                 spool["used_bytes"].clone(),
             )
         });
-        let asked = Instant::now();
+
+        let started_at = Instant::now();
         let (is_explained, text) = self.audit();
-        let audit_ms = asked.elapsed().as_millis();
+        let audit_ms = started_at.elapsed().as_millis();
         assert!(
             is_explained && !text.contains("no longer provable") && !text.contains("cannot be reached"),
             "{text}"
         );
-        let asked = Instant::now();
+
+        let started_at = Instant::now();
         let spool = &self.hub.status()["spool"];
-        let (status_ms, used, file) =
-            (asked.elapsed().as_millis(), &spool["used_bytes"], &spool["file_bytes"]);
+        let status_ms = started_at.elapsed().as_millis();
+        let used_bytes = &spool["used_bytes"];
+        let file_bytes = &spool["file_bytes"];
+
         let cpu = self.idle_percent();
         println!(
-            "{starts} starts: file {file}, used {used}, idle CPU {cpu:.2} %, status {status_ms} ms, audit {audit_ms} ms"
+            "{starts} starts: file {file_bytes}, used {used_bytes}, idle CPU {cpu:.2} %, status {status_ms} ms, audit {audit_ms} ms"
         );
-        file.as_u64().unwrap()
+        file_bytes.as_u64().unwrap()
     }
 
     /// Measures the hub's CPU usage as a percentage of one core.
     fn idle_percent(&self) -> f64 {
-        let cpu_ns = || -> f64 {
-            let threads = fs::read_dir(format!("/proc/{}/task", self.hub.id())).unwrap();
-            let threads =
-                threads.filter_map(|thread| fs::read_to_string(thread.ok()?.path().join("schedstat")).ok());
-            threads.filter_map(|times| times.split(' ').next()?.parse::<f64>().ok()).sum()
-        };
-        let (before, began) = (cpu_ns(), Instant::now());
+        let cpu_ns_before = self.hub_cpu_ns();
+        let started_at = Instant::now();
         until(LIMIT, "the end of the measurement", || {
-            when(began.elapsed().as_secs() >= short_or_full(1, 8), "it runs")
+            when(started_at.elapsed().as_secs() >= short_or_full(1, 8), "it runs")
         });
-        (cpu_ns() - before) / began.elapsed().as_secs_f64() / 1e7
+
+        let cpu_seconds = (self.hub_cpu_ns() - cpu_ns_before) / 1e9;
+        100.0 * cpu_seconds / started_at.elapsed().as_secs_f64()
+    }
+
+    /// The total CPU time of the hub's threads.
+    fn hub_cpu_ns(&self) -> f64 {
+        fs::read_dir(format!("/proc/{}/task", self.hub.id()))
+            .unwrap()
+            .filter_map(|thread| fs::read_to_string(thread.ok()?.path().join("schedstat")).ok())
+            .filter_map(|times| times.split(' ').next()?.parse::<f64>().ok())
+            .sum()
     }
 
     /// Copies a file in the spool of the hub while the hub is stopped.
@@ -196,20 +213,31 @@ impl HubWithPeers {
 #[test]
 #[ignore = "slow; tests/run includes it"]
 fn a_hub_with_600_neighbours_does_not_age_with_their_restarts() {
-    let (mut mesh, starts) = (HubWithPeers::start(599), short_or_full(16, 1001));
+    let mut mesh = HubWithPeers::start(599);
+    let starts = short_or_full(16, 1001);
     let points = Points::new("life", 600, 600 * starts);
-    (0..FIRST_STARTS).for_each(|start| mesh.restart_all(&points, start));
-    let young_bytes = mesh.check_idle(FIRST_STARTS);
-    (FIRST_STARTS..starts).for_each(|start| mesh.restart_all(&points, start));
+
+    for start in 0..FIRST_STARTS {
+        mesh.restart_all(&points, start);
+    }
+    let initial_bytes = mesh.check_idle(FIRST_STARTS);
+
+    for start in FIRST_STARTS..starts {
+        mesh.restart_all(&points, start);
+    }
     mesh.check_arrived_once(&points);
-    let old_bytes = mesh.check_idle(starts);
-    assert!(old_bytes < young_bytes + (1 << 20), "the file grew from {young_bytes} to {old_bytes} bytes");
+    let final_bytes = mesh.check_idle(starts);
+    assert!(
+        final_bytes < initial_bytes + (1 << 20),
+        "the file grew from {initial_bytes} to {final_bytes} bytes"
+    );
 
     // The hub has evicted many records, but `audit` still finds a real loss.
     mesh.played.clear();
     mesh.copy_at_hub("spool.db", "backup");
     mesh.restart_real(&points, 0);
     mesh.copy_at_hub("backup", "spool.db");
+
     let (is_explained, text) = mesh.audit();
     assert!(!is_explained && text.contains("older than the receiver's records, 1 UNEXPLAINED"), "{text}");
 }
@@ -218,8 +246,10 @@ fn a_hub_with_600_neighbours_does_not_age_with_their_restarts() {
 /// numbers 4 to 20 for new lines. After a link outage, it sends them all again.
 #[test]
 fn a_neighbour_that_returns_to_a_snapshot_loses_nothing() {
-    let (mut mesh, accepted_ms) = (HubWithPeers::start(1), now_seconds() * 1000);
+    let mut mesh = HubWithPeers::start(1);
+    let accepted_ms = now_seconds() * 1000;
     let points = Points::new("snapshot", 100, 3700);
+
     for shift in [0, 1700, 1700] {
         for seq in 1..=20 {
             let first = (seq - 1) * 100 + if seq > 3 { shift } else { 0 };
@@ -227,6 +257,7 @@ fn a_neighbour_that_returns_to_a_snapshot_loses_nothing() {
             mesh.played[0].receipt();
         }
     }
+
     mesh.check_arrived_once(&points);
     let (is_explained, text) = mesh.audit();
     assert!(is_explained, "{text}");

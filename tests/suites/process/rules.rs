@@ -25,20 +25,27 @@ struct Chain {
 
 impl Chain {
     /// Starts the nodes, each with its list of rules.
-    fn start([at_edge, at_hub, at_consumer]: [&str; 3]) -> Self {
-        let (edge, hub) = (NodeFixture::new("edge"), NodeFixture::new("hub"));
-        let (scratch, sink, http) = (Scratch::new("rules"), Sink::alone(), Port::free());
+    fn start([edge_rules, hub_rules, consumer_rules]: [&str; 3]) -> Self {
+        let edge = NodeFixture::new("edge");
+        let hub = NodeFixture::new("hub");
+        let scratch = Scratch::new("rules");
+        let sink = Sink::alone();
+        let http = Port::free();
         let text = format!(
             "mesh: test\nself_metrics: off\nagents:\n{}{}consumers:\n  drain:\n    from: hub\n    graphite: ['{}']\n    \
-             listen: {{ http: '{}' }}\n    rules: {at_consumer}\n",
-            edge.entry(&scratch, &["forward: { to: hub }", &format!("rules: {at_edge}")]),
-            hub.entry(&scratch, &["serve: true", &format!("rules: {at_hub}")]),
+             listen: {{ http: '{}' }}\n    rules: {consumer_rules}\n",
+            edge.entry(&scratch, &["forward: { to: hub }", &format!("rules: {edge_rules}")]),
+            hub.entry(&scratch, &["serve: true", &format!("rules: {hub_rules}")]),
             sink.address(),
             http.address(),
         );
         let topology = scratch.write("topology.yaml", &text);
-        let [at_hub, at_edge] = [&hub, &edge].map(|agent| agent.start(&topology, &scratch));
-        let nodes = [at_edge, at_hub, Packetboat::consumer("drain", &topology, http.address(), &scratch)];
+
+        let hub_agent = hub.start(&topology, &scratch);
+        let edge_agent = edge.start(&topology, &scratch);
+        let consumer = Packetboat::consumer("drain", &topology, http.address(), &scratch);
+
+        let nodes = [edge_agent, hub_agent, consumer];
         let producer = Stomp::connect(edge.stomp(), &[]).unwrap();
         Self { nodes, producer, sink, topology, _places: ([edge, hub], http, scratch) }
     }
@@ -55,22 +62,27 @@ fn each_node_applies_its_rules_and_counts_no_loss() {
 
     // Each node drops one whole batch, and one metric of a mixed one.
     let now = now_seconds();
-    let dropped = ["debug.x", "old.a.secret", "a.last"];
-    let mixed = [&dropped[..], &["debug.alive", "old.web1.cpu.idle;dc=us", "plain"]].concat();
-    for (names, sent) in dropped.chunks(1).chain([&mixed[..]]).zip(1..) {
+    let dropped_names = ["debug.x", "old.a.secret", "a.last"];
+    let mixed_names = [&dropped_names[..], &["debug.alive", "old.web1.cpu.idle;dc=us", "plain"]].concat();
+    for (names, batch_count) in dropped_names.chunks(1).chain([&mixed_names[..]]).zip(1..) {
         let lines: String = names.iter().map(|name| format!("{name} 1 {now}\n")).collect();
         producer.send("/queue/graphite", lines.as_bytes()).unwrap();
-        let taken = || nodes.iter().map(dropped_by_rules).sum::<f64>();
-        until(LIMIT, "the drop", || when(taken() >= f64::from(sent), taken()));
+        let total_dropped = || nodes.iter().map(dropped_by_rules).sum::<f64>();
+        until(LIMIT, "the drop", || when(total_dropped() >= f64::from(batch_count), total_dropped()));
     }
+
     let ledger = sink.ledger();
     until(LIMIT, "the kept metrics", || when(ledger.distinct() >= 3, ledger.distinct()));
-    let arrived = ["debug.alive", "eu.cpu.idle.web1;dc=us", "simple"].map(|name| ledger.times(name, now));
-    assert_eq!((arrived, ledger.lines()), ([1; 3], 3));
+    let arrival_counts =
+        ["debug.alive", "eu.cpu.idle.web1;dc=us", "simple"].map(|name| ledger.times(name, now));
+    assert_eq!(arrival_counts, [1; 3]);
+    assert_eq!(ledger.lines(), 3);
+
     for node in nodes {
         assert_eq!(dropped_by_rules(node), 2.0);
         assert_eq!(node.metrics().sum("packetboat_dropped_metrics_total").unwrap_or(0.0), 0.0);
     }
+
     until(LIMIT, "an audit without a gap", || {
         let audit = command(&["audit", "-t", topology.to_str().unwrap()]);
         when(audit.status.success(), format!("{audit:?}"))
@@ -82,12 +94,13 @@ fn a_line_that_a_rename_breaks_is_a_dead_letter_or_else_a_loss() {
     let names = ["edge", "hub", "drain"];
     let rules = names.map(|name| format!("[{{ rename: '{name}*', to: $1 }}]"));
     let mut chain = Chain::start(rules.each_ref().map(String::as_str));
+
     for (name, node) in names.iter().zip(&chain.nodes) {
         let lines = format!("{name} 1 {}\n", now_seconds()).repeat(130);
         chain.producer.send("/queue/graphite", lines.as_bytes()).unwrap();
         until(LIMIT, "100 dead letters and 30 losses", || {
             let counts = ["rejected", "dropped"]
-                .map(|how| node.metrics().sum(&format!("packetboat_{how}_metrics_total")));
+                .map(|outcome| node.metrics().sum(&format!("packetboat_{outcome}_metrics_total")));
             when(counts == [Some(130.0), Some(30.0)], format!("{name}: {counts:?}"))
         });
     }

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
-use tests::clients::load::{Receipted, StompLoad, plaintext};
+use tests::clients::load::{StompLoad, plaintext};
 use tests::clients::stomp::Stomp;
 use tests::deployment::running_agent::QUEUE;
 use tests::deployment::single_agent::{AgentFixture, LINK};
@@ -31,28 +31,32 @@ fn an_agent_that_stops_under_load_keeps_every_receipted_line() {
     let fixture = AgentFixture::new("stop");
     let mut agent = fixture.agent(&topology(&fixture));
     let points = Points::new("stop", 500, POINTS);
-    let (over_stomp, over_plaintext) = (0..POINTS / 2, POINTS / 2..POINTS);
+    let stomp_points = 0..POINTS / 2;
+    let plaintext_points = POINTS / 2..POINTS;
     let load = StompLoad { destination: QUEUE.to_owned(), lines_per_send: 2, window: 100 };
     let progress = AtomicUsize::new(0);
-    let (receipted, fins) = std::thread::scope(|scope| {
+
+    let (stomp_receipts, plaintext_confirmations) = std::thread::scope(|scope| {
         let stomp =
-            scope.spawn(|| load.run(Stomp::connect(fixture.stomp(), &[]), &points, over_stomp, &progress));
-        let plaintext = scope.spawn(|| send_until_refused(&fixture, &points, over_plaintext));
+            scope.spawn(|| load.run(Stomp::connect(fixture.stomp(), &[]), &points, stomp_points, &progress));
+        let plaintext = scope.spawn(|| send_until_refused(&fixture, &points, plaintext_points));
         until(LIMIT, "a load", || {
-            let taken = progress.load(Ordering::SeqCst);
-            when(taken > 5_000, taken)
+            let acknowledged_count = progress.load(Ordering::SeqCst);
+            when(acknowledged_count > 5_000, acknowledged_count)
         });
         assert_eq!(agent.terminate(LIMIT).code(), Some(0));
         (stomp.join().unwrap(), plaintext.join().unwrap())
     });
-    let said = receipted.broken.as_ref().map(ToString::to_string).unwrap_or_default();
-    assert!(said.contains("ERROR") && said.contains("stopping"), "{said}");
-    let taken = taken(&receipted, fins);
-    assert!(taken.len() < POINTS, "the agent ended after the load, not under it");
+
+    let error = stomp_receipts.broken.as_ref().map(ToString::to_string).unwrap_or_default();
+    assert!(error.contains("ERROR") && error.contains("stopping"), "{error}");
+    let acknowledged_points: HashSet<usize> =
+        stomp_receipts.numbers().chain(plaintext_confirmations).collect();
+    assert!(acknowledged_points.len() < POINTS, "the agent ended after the load, not under it");
 
     agent.restart();
     agent.ready();
-    check(&fixture, &mut agent, &points, &taken);
+    check(&fixture, &mut agent, &points, &acknowledged_points);
 }
 
 /// Sends with one client after another, until one gets no confirmation. Returns the confirmed points.
@@ -61,26 +65,37 @@ fn send_until_refused(
     points: &Points,
     numbers: std::ops::Range<usize>,
 ) -> Vec<usize> {
-    let parts = numbers.clone().step_by(200).map(|start| start..start + 200);
-    parts.take_while(|part| plaintext(fixture.graphite(), points, part.clone()).is_ok()).flatten().collect()
+    const POINTS_PER_CLIENT: usize = 200;
+
+    let mut confirmed_points = Vec::new();
+    for start in numbers.step_by(POINTS_PER_CLIENT) {
+        let chunk = start..start + POINTS_PER_CLIENT;
+        if plaintext(fixture.graphite(), points, chunk.clone()).is_err() {
+            break;
+        }
+        confirmed_points.extend(chunk);
+    }
+    confirmed_points
 }
 
 /// An agent must not exit because its log pipe is closed or its log disk is full.
 #[test]
 fn an_agent_runs_and_stops_normally_if_its_log_cannot_be_written() {
     let fixture = AgentFixture::new("unlogged");
-    let unlogged = ["sh", "-c", "exec \"$0\" \"$@\" 2>/dev/full"];
+    let wrapper = ["sh", "-c", "exec \"$0\" \"$@\" 2>/dev/full"];
     let mut agent = Packetboat::start(
         &["agent", "edge"],
         &topology(&fixture),
         fixture.http(),
         fixture.scratch(),
-        &unlogged,
+        &wrapper,
     );
     agent.ready();
-    let mut talker = TcpStream::connect(fixture.stomp()).unwrap();
-    talker.write_all(b"NONSENSE\n\n\0").unwrap();
-    talker.read_to_end(&mut Vec::new()).unwrap();
+
+    let mut client = TcpStream::connect(fixture.stomp()).unwrap();
+    client.write_all(b"NONSENSE\n\n\0").unwrap();
+    client.read_to_end(&mut Vec::new()).unwrap();
+
     agent.ready();
     assert_eq!(agent.terminate(LIMIT).code(), Some(0));
 }
@@ -92,26 +107,35 @@ fn a_stopping_agent_requests_its_receipts_at_once() {
     let fixture = AgentFixture::new("stop-soon");
     let mut agent = fixture.agent(&topology(&fixture));
     let points = Points::new("soon", 500, 3 * 5_000);
-    let mut parts = points.all().step_by(5_000).map(|start| start..start + 5_000);
+
     // One attempt may be slow on a busy machine, but an agent that waits the full 5 s is slow every time.
-    let is_soon = parts.any(|part| {
-        plaintext(fixture.graphite(), &points, part.clone()).unwrap();
+    let mut has_stopped_quickly = false;
+    for start in points.all().step_by(5_000) {
+        let chunk = start..start + 5_000;
+        plaintext(fixture.graphite(), &points, chunk.clone()).unwrap();
         until(LIMIT, "every line in flight", || {
             let lines = fixture.sink.ledger().distinct();
-            when(lines == part.end, lines)
+            when(lines == chunk.end, lines)
         });
-        let told = Instant::now();
+
+        let signalled_at = Instant::now();
         assert_eq!(agent.terminate(LIMIT).code(), Some(0));
-        let lasted = told.elapsed();
-        assert_eq!(fixture.sink.ledger().confirmed_count(), part.end);
+        let shutdown_time = signalled_at.elapsed();
+        assert_eq!(fixture.sink.ledger().confirmed_count(), chunk.end);
+
         agent.restart();
         agent.ready();
         assert_eq!(agent.backlog(LINK), 0);
-        lasted < Duration::from_secs(4)
-    });
-    assert!(is_soon, "the agent waits until its connection is old enough");
-    let taken: HashSet<usize> = (0..fixture.sink.ledger().confirmed_count()).collect();
-    check(&fixture, &mut agent, &points, &taken);
+
+        if shutdown_time < Duration::from_secs(4) {
+            has_stopped_quickly = true;
+            break;
+        }
+    }
+    assert!(has_stopped_quickly, "the agent waits until its connection is old enough");
+
+    let acknowledged_points: HashSet<usize> = (0..fixture.sink.ledger().confirmed_count()).collect();
+    check(&fixture, &mut agent, &points, &acknowledged_points);
 }
 
 /// Otherwise systemd would kill the agent, and the agent would send the last confirmed batches again.
@@ -119,13 +143,15 @@ fn a_stopping_agent_requests_its_receipts_at_once() {
 fn an_unfinished_http_request_does_not_delay_a_stop() {
     let fixture = AgentFixture::new("stop-http");
     let mut agent = fixture.agent(&topology(&fixture));
-    let mut half = TcpStream::connect(fixture.http()).unwrap();
-    half.write_all(b"GET /metrics HTTP/1.1\r\nhost: h\r\n").unwrap();
-    let mut idle = TcpStream::connect(fixture.http()).unwrap();
-    idle.write_all(b"GET /healthz HTTP/1.1\r\nhost: h\r\n\r\n").unwrap();
-    assert_ne!(idle.read(&mut [0; 100]).unwrap(), 0);
+
+    let mut unfinished_client = TcpStream::connect(fixture.http()).unwrap();
+    unfinished_client.write_all(b"GET /metrics HTTP/1.1\r\nhost: h\r\n").unwrap();
+    let mut idle_client = TcpStream::connect(fixture.http()).unwrap();
+    idle_client.write_all(b"GET /healthz HTTP/1.1\r\nhost: h\r\n\r\n").unwrap();
+    assert_ne!(idle_client.read(&mut [0; 100]).unwrap(), 0);
+
     assert_eq!(agent.terminate(Duration::from_secs(20)).code(), Some(0));
-    drop(half);
+    drop(unfinished_client);
 }
 
 #[test]
@@ -133,10 +159,12 @@ fn a_second_signal_ends_an_agent_at_once_without_losses() {
     let fixture = AgentFixture::new("stop-twice");
     let mut agent = fixture.agent(&topology(&fixture));
     let points = Points::new("twice", 500, 5_000);
+
     // Lines are in flight without a receipt. A graceful shutdown would wait for it.
     fixture.sink.proxy().hold_after(1_000);
     plaintext(fixture.graphite(), &points, points.all()).unwrap();
     until(LIMIT, "lines in flight", || when(fixture.sink.proxy().is_held(), "not yet"));
+
     agent.signal(Signal::TERM);
     until(LIMIT, "the agent to be stopping", || when(agent.log().contains("stopping"), "it is not"));
     agent.signal(Signal::INT);
@@ -157,6 +185,7 @@ fn an_agent_that_is_killed_while_it_stops_loses_no_lines() {
     fixture.sink.proxy().hold_after(1_000);
     plaintext(fixture.graphite(), &points, points.all()).unwrap();
     until(LIMIT, "lines in flight", || when(fixture.sink.proxy().is_held(), "not yet"));
+
     agent.signal(Signal::TERM);
     until(LIMIT, "the agent to be stopping", || when(agent.log().contains("stopping"), "it is not"));
     agent.kill();
@@ -175,18 +204,22 @@ fn an_agent_with_its_link_down_stops_at_once() {
     let mut agent = fixture.agent(&topology(&fixture));
     let points = Points::new("down", 500, 5_000);
     plaintext(fixture.graphite(), &points, points.all()).unwrap();
+
     assert_eq!(agent.terminate(SOON).code(), Some(0));
 }
 
-fn taken(receipted: &Receipted, fins: Vec<usize>) -> HashSet<usize> {
-    receipted.numbers().chain(fins).collect()
-}
-
-fn check(fixture: &AgentFixture, agent: &mut Packetboat, points: &Points, taken: &HashSet<usize>) {
+fn check(
+    fixture: &AgentFixture,
+    agent: &mut Packetboat,
+    points: &Points,
+    acknowledged_points: &HashSet<usize>,
+) {
     fixture.drained(agent);
+
     let comparison = fixture.sink.ledger().compare(points, points.all());
-    let lost = comparison.missing.iter().filter(|number| taken.contains(number)).count();
-    assert_eq!(lost, 0, "taken for good and lost");
-    assert_eq!((comparison.altered.len(), comparison.strangers), (0, 0));
+    let lost_count = comparison.missing.iter().filter(|number| acknowledged_points.contains(number)).count();
+    assert_eq!(lost_count, 0, "acknowledged points were lost");
+    assert_eq!(comparison.altered.len(), 0);
+    assert_eq!(comparison.strangers, 0);
     assert_eq!(agent.terminate(LIMIT).code(), Some(0));
 }

@@ -9,16 +9,20 @@ use tests::scratch::Scratch;
 #[test]
 #[ignore = "slow; tests/run includes it"]
 fn a_hub_drops_nothing_that_fits_once_it_is_compacted() {
-    for (of_spool, of_link) in [("max_size: 16MiB, when_full: drop_oldest,", ""), ("", "max_size: 16MiB")] {
-        let (scratch, sink) = (Scratch::new("space-budget"), Sink::alone());
+    for (spool_limit, link_limit) in
+        [("max_size: 16MiB, when_full: drop_oldest,", ""), ("", "max_size: 16MiB")]
+    {
+        let scratch = Scratch::new("space-budget");
+        let sink = Sink::alone();
         let [site, hub] = ["site", "hub"].map(NodeFixture::new);
-        let forward = format!("forward: {{ name: sink, to: 'graphite://{}', {of_link} }}", sink.address());
+        let forward = format!("forward: {{ name: sink, to: 'graphite://{}', {link_limit} }}", sink.address());
         let text = format!(
             "mesh: test\nself_metrics: off\nagents:\n{}{}",
             site.entry(&scratch, &["forward: { to: hub }"]),
-            hub.entry(&scratch, &[&forward]).replace("spool: {", &format!("spool: {{ {of_spool}")),
+            hub.entry(&scratch, &[&forward]).replace("spool: {", &format!("spool: {{ {spool_limit}")),
         );
         let topology = scratch.write("topology.yaml", &text);
+
         sink.proxy().leave();
         let sender = site.start(&topology, &scratch);
         // These take 45 MB fresh, and about 1 MB compacted.
@@ -27,7 +31,8 @@ fn a_hub_drops_nothing_that_fits_once_it_is_compacted() {
 
         let receiver = hub.start(&topology, &scratch);
         drained(&sender, "hub");
-        assert_eq!(receiver.backlog("sink"), 60_000, "{of_spool}{of_link}");
+        assert_eq!(receiver.backlog("sink"), 60_000, "{spool_limit}{link_limit}");
+
         sink.proxy().restore();
         drained(&receiver, "sink");
         assert_eq!(sink.ledger().compare(&points, points.all()).missing, [0; 0]);

@@ -27,11 +27,12 @@ fn commands_reach_an_agent_whose_directory_was_moved_away() {
     let fixture = AgentFixture::new("moved-away");
     let dir = fixture.spool().display().to_string();
     let _agent = fixture.agent(&fixture.topology(&format!("dir: {dir}")));
-    let has = |file| fixture.spool().join(file).exists();
-    assert!(has("control.sock"), "a ready agent has its socket");
+    let has_file = |file| fixture.spool().join(file).exists();
+    assert!(has_file("control.sock"), "a ready agent has its socket");
+
     fs::rename(&dir, format!("{dir}.old")).unwrap();
     for file in ["spool.lock", "spool.db", "control.sock"] {
-        until(LIMIT, file, || when(has(file), "missing"));
+        until(LIMIT, file, || when(has_file(file), "missing"));
     }
 }
 
@@ -48,11 +49,14 @@ fn damage_under_a_running_agent_loses_only_the_damaged_batches() {
     damage(&fixture, 1000..1008);
     fixture.sink.proxy().restore();
     fixture.drained(&agent);
+
     let comparison = fixture.sink.ledger().compare(&points, points.all());
-    let (missing, copies) = (comparison.missing.len(), comparison.duplicates);
+    let missing = comparison.missing.len();
+    let duplicates = comparison.duplicates;
     assert!((1..=3 * LINES_OF_A_BATCH).contains(&missing), "{missing} are missing");
-    assert_eq!((comparison.altered.len(), comparison.strangers), (0, 0));
-    assert_eq!(copies, 0, "leased batches are not leased again");
+    assert_eq!(comparison.altered.len(), 0);
+    assert_eq!(comparison.strangers, 0);
+    assert_eq!(duplicates, 0, "leased batches are not leased again");
     check_counters(&agent, missing);
     check_that_the_agent_recovered(&fixture, &mut agent);
 }
@@ -77,9 +81,11 @@ fn damage_before_a_start_loses_only_the_damaged_batches() {
         agent.restart();
         agent.ready();
         fixture.drained(&agent);
+
         let comparison = fixture.sink.ledger().compare(&points, points.all());
         assert!(lost_lines.contains(&comparison.missing.len()), "{}", comparison.missing.len());
-        assert_eq!((comparison.altered.len(), comparison.strangers), (0, 0));
+        assert_eq!(comparison.altered.len(), 0);
+        assert_eq!(comparison.strangers, 0);
         check_that_the_agent_recovered(&fixture, &mut agent);
     }
 }
@@ -93,8 +99,11 @@ fn a_batch_with_damaged_bytes_is_a_loss_and_no_fault_of_the_next_hop() {
     fixture.sink.proxy().leave();
     let mut agent = fixture.agent(&topology);
     let points = Points::new("damaged", 100, 500);
-    (0..5).for_each(|batch| plaintext(fixture.graphite(), &points, batch * 100..(batch + 1) * 100).unwrap());
+    for batch in 0..5 {
+        plaintext(fixture.graphite(), &points, batch * 100..(batch + 1) * 100).unwrap();
+    }
     assert!(agent.terminate(LIMIT).success());
+
     let damage = "
         UPDATE body SET bytes = zeroblob(length(bytes)) WHERE id IN (2, 4);
         UPDATE delivery SET state = 1, reason = 'checksum' WHERE batch = 2;
@@ -102,11 +111,11 @@ fn a_batch_with_damaged_bytes_is_a_loss_and_no_fault_of_the_next_hop() {
             FROM tally, batch WHERE reason = 'backlog' AND id = 2;
         UPDATE tally SET (batches, lines, bytes) =
             (SELECT count(*), sum(lines), sum(stored_bytes) FROM batch WHERE id <> 2) WHERE reason = 'backlog';";
-    let file = rusqlite::Connection::open(fixture.spool().join("spool.db")).unwrap();
-    file.execute_batch(damage).unwrap();
-    let lost: usize =
-        file.query_row("SELECT sum(lines) FROM batch WHERE id IN (2, 4)", [], |row| row.get(0)).unwrap();
-    drop(file);
+    let database = rusqlite::Connection::open(fixture.spool().join("spool.db")).unwrap();
+    database.execute_batch(damage).unwrap();
+    let lost_lines: usize =
+        database.query_row("SELECT sum(lines) FROM batch WHERE id IN (2, 4)", [], |row| row.get(0)).unwrap();
+    drop(database);
 
     fixture.sink.proxy().restore();
     agent.restart();
@@ -114,19 +123,22 @@ fn a_batch_with_damaged_bytes_is_a_loss_and_no_fault_of_the_next_hop() {
     fixture.drained(&agent);
     until(LIMIT, "both losses", || {
         let link = agent.link_status(LINK);
-        when(link["dropped_corrupt"]["lines"] == lost && link["aside"]["lines"] == 0, link)
+        when(link["dropped_corrupt"]["lines"] == lost_lines && link["aside"]["lines"] == 0, link)
     });
-    assert_eq!(fixture.sink.ledger().distinct(), points.count() - lost);
-    check_counters(&agent, lost);
+    assert_eq!(fixture.sink.ledger().distinct(), points.count() - lost_lines);
+    check_counters(&agent, lost_lines);
+
     for name in ["outages", "status"] {
         until(LIMIT, name, || {
-            let page =
+            let output =
                 String::from_utf8(command(&[name, "--url", &fixture.http().to_string()]).stdout).unwrap();
-            when(page.contains("spool file corrupt") && !page.contains("set aside"), page)
+            when(output.contains("spool file corrupt") && !output.contains("set aside"), output)
         });
     }
+
     let run = |name| command(&[name, "-t", topology.to_str().unwrap()]);
-    let (audit, drain) = (run("audit"), run("drain"));
+    let audit = run("audit");
+    let drain = run("drain");
     assert!(String::from_utf8_lossy(&audit.stdout).contains("2 dropped"), "{audit:?}");
     assert!(audit.status.success() && drain.status.success(), "{audit:?} {drain:?}");
     assert!(set_aside(&fixture).is_empty(), "the file stays in use");
@@ -146,11 +158,13 @@ fn heavy_damage_under_a_running_agent_is_listed_as_a_loss() {
     damage(&fixture, 0..1500);
     fixture.sink.proxy().restore();
     until(LIMIT, "the end of the salvage", || when(agent.log().contains("was corrupt"), agent.log()));
-    let shown =
+
+    let run_command =
         |name| String::from_utf8(command(&[name, "--url", &fixture.http().to_string()]).stdout).unwrap();
-    for page in ["outages", "status"].map(shown) {
-        assert!(page.contains("spool file corrupt"), "{page}");
+    for output in ["outages", "status"].map(run_command) {
+        assert!(output.contains("spool file corrupt"), "{output}");
     }
+
     check_that_the_agent_recovered(&fixture, &mut agent);
     assert!(fixture.sink.ledger().distinct() > LINES / 4, "the batches behind the damage arrive");
 }
@@ -176,12 +190,16 @@ fn a_repeatedly_killed_salvage_loses_no_batches() {
         }
         agent.kill();
     }
+
     agent.restart();
     agent.ready();
     fixture.sink.proxy().restore();
     fixture.drained(&agent);
+
     let comparison = fixture.sink.ledger().compare(&points, points.all());
-    assert_eq!((comparison.missing.len(), comparison.altered.len(), comparison.strangers), (0, 0, 0));
+    assert_eq!(comparison.missing.len(), 0);
+    assert_eq!(comparison.altered.len(), 0);
+    assert_eq!(comparison.strangers, 0);
     check_counters(&agent, 0);
     check_that_the_agent_recovered(&fixture, &mut agent);
 }
@@ -189,11 +207,14 @@ fn a_repeatedly_killed_salvage_loses_no_batches() {
 /// Checks that accepted = delivered + dropped + set aside after draining (I3). A leased batch is in memory, so if its
 /// pages are corrupted, it may count as dropped and still arrive.
 fn check_counters(agent: &Packetboat, missing: usize) {
-    let (status, link) = (agent.status(), agent.link_status(LINK));
+    let status = agent.status();
+    let link = agent.link_status(LINK);
     let lines = |amount: &serde_json::Value| amount["lines"].as_u64().unwrap();
-    let (accepted, dropped) = (lines(&status["spool"]["accepted"]), lines(&link["dropped_corrupt"]));
+    let accepted = lines(&status["spool"]["accepted"]);
+    let dropped = lines(&link["dropped_corrupt"]);
     assert_eq!(accepted, lines(&link["delivered"]) + dropped + lines(&link["aside"]), "{status}");
     assert!(dropped >= missing as u64, "{missing} are missing: {status}");
+
     let counter = format!("packetboat_dropped_metrics_total{{reason=\"corrupt\",to=\"{LINK}\"}}");
     assert_eq!(agent.metrics().get(&counter), Some(dropped as f64));
 }
@@ -226,9 +247,12 @@ fn check_that_the_agent_recovered(fixture: &AgentFixture, agent: &mut Packetboat
     session.send(QUEUE, b"after.the.damage 1 1700000000").unwrap();
     fixture.drained(agent);
     assert_eq!(fixture.sink.ledger().times("after.the.damage", 1_700_000_000), 1);
-    let aside = set_aside(fixture);
-    assert_eq!(aside.len(), 1, "{aside:?}");
-    let (log, name) = (agent.log(), aside[0].display().to_string());
+
+    let corrupt_files = set_aside(fixture);
+    assert_eq!(corrupt_files.len(), 1, "{corrupt_files:?}");
+
+    let log = agent.log();
+    let name = corrupt_files[0].display().to_string();
     let line = log.lines().find(|line| line.contains("was corrupt")).unwrap_or_else(|| panic!("{log}"));
     assert!(line.contains("ERROR") && line.contains(&name) && line.contains("lines="), "{line}");
     assert!(agent.terminate(LIMIT).success());

@@ -45,6 +45,7 @@ fn a_full_spool_makes_tcp_clients_wait_and_counts_lost_datagrams() {
             when(status == 503, body)
         });
         assert!(agent.status()["spool"]["used_bytes"].as_u64().unwrap() <= MAX_SIZE_BYTES);
+
         // The client negotiates heartbeats in both directions, but sends none while the agent is not reading.
         let mut session = Stomp::connect(fixture.stomp(), &[("heart-beat", "1000,1000")]).unwrap();
         holds_stomp(&mut session);
@@ -55,13 +56,16 @@ fn a_full_spool_makes_tcp_clients_wait_and_counts_lost_datagrams() {
         producer.join().unwrap().unwrap();
         session
     });
+
     assert_eq!(session.read_receipt().unwrap(), "held");
     agent.ready();
     fixture.drained(&agent);
     let comparison = fixture.sink.ledger().compare(&points, points.all());
-    assert_eq!((comparison.missing.len(), comparison.altered.len()), (0, 0));
+    assert_eq!(comparison.missing.len(), 0);
+    assert_eq!(comparison.altered.len(), 0);
     assert_eq!(comparison.strangers, 1, "the line over STOMP");
     check_counters(&agent);
+
     assert!(agent.terminate(LIMIT).success());
     let outages = output(&["outages", "--dir", &fixture.spool().display().to_string()]);
     assert!(outages.contains("spool full and the sender did not wait, as with UDP"), "{outages}");
@@ -74,6 +78,7 @@ fn holds_stomp(session: &mut Stomp) {
     session
         .write("SEND", &[("destination", QUEUE), ("receipt", "held")], b"held.stomp 1 1700000000")
         .unwrap();
+
     let mut socket = session.socket();
     socket.set_read_timeout(Some(A_WHILE)).unwrap();
     for _ in 0..short_or_full(4, 80) {
@@ -88,9 +93,10 @@ fn holds_stomp(session: &mut Stomp) {
 fn counts_udp(fixture: &AgentFixture, agent: &Packetboat) {
     let udp = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
     udp.send_to(b"lost.udp 1 1700000000\nlost.udp 2 1700000001\n", fixture.graphite()).unwrap();
-    let lost = "packetboat_dropped_metrics_total{reason=\"spool_full\",to=\"\"}";
+
+    let loss_counter = "packetboat_dropped_metrics_total{reason=\"spool_full\",to=\"\"}";
     until(LIMIT, "two lines counted as lost", || {
-        let dropped = agent.metrics().get(lost);
+        let dropped = agent.metrics().get(loss_counter);
         when(dropped == Some(2.0), format!("{dropped:?}"))
     });
 }
@@ -104,6 +110,7 @@ fn with_drop_oldest_all_producers_are_served_and_the_counters_balance() {
     // drop leased batches to make space for newer ones.
     fixture.sink.proxy().leave();
     let mut agent = fixture.agent(&topology);
+
     let points = Points::incompressible("drop", 3 * LINES_OF_A_FULL_SPOOL);
     for start in points.all().step_by(1000) {
         plaintext(fixture.graphite(), &points, start..start + 1000).unwrap();
@@ -111,58 +118,70 @@ fn with_drop_oldest_all_producers_are_served_and_the_counters_balance() {
         assert!(spool["used_bytes"].as_u64().unwrap() <= MAX_SIZE_BYTES, "{spool}");
         assert_eq!(agent.get("/readyz").unwrap().0, 200);
     }
-    let dropped = check_counters(&agent);
-    assert!(dropped > LINES_OF_A_FULL_SPOOL, "{dropped} dropped");
+
+    let dropped_lines = check_counters(&agent);
+    assert!(dropped_lines > LINES_OF_A_FULL_SPOOL, "{dropped_lines} dropped");
     let counter = format!("packetboat_dropped_metrics_total{{reason=\"spool_limit\",to=\"{LINK}\"}}");
-    assert_eq!(agent.metrics().get(&counter), Some(dropped as f64));
-    check_that_the_loss_is_shown(&fixture, &agent, dropped);
+    assert_eq!(agent.metrics().get(&counter), Some(dropped_lines as f64));
+    check_that_the_loss_is_shown(&fixture, &agent, dropped_lines);
 
     fixture.sink.proxy().restore();
     fixture.drained(&agent);
-    assert_eq!(check_counters(&agent), dropped, "no more lines are dropped");
+    assert_eq!(check_counters(&agent), dropped_lines, "no more lines are dropped");
     let comparison = fixture.sink.ledger().compare(&points, points.all());
-    assert!(comparison.missing.iter().copied().eq(0..dropped), "exactly the oldest lines are dropped");
-    assert_eq!((comparison.duplicates, comparison.altered.len()), (0, 0));
+    assert!(comparison.missing.iter().copied().eq(0..dropped_lines), "exactly the oldest lines are dropped");
+    assert_eq!(comparison.duplicates, 0);
+    assert_eq!(comparison.altered.len(), 0);
+
     until(LIMIT, "the end of the outage", || {
         let outages = agent.status()["outages"].clone();
         when(outages.as_array().unwrap().iter().all(|outage| outage["drained_ms"].is_i64()), outages)
     });
+
     let outages = output(&["outages", "--url", &fixture.http().to_string()]);
     assert!(agent.terminate(LIMIT).success());
     assert_eq!(output(&["outages", "--dir", &fixture.spool().display().to_string()]), outages);
-    let lost = format!("lost_so_far=\"{}\"", grouped(dropped));
+
+    let expected_text = format!("lost_so_far=\"{}\"", grouped(dropped_lines));
     let log = agent.log();
-    assert!(log.lines().any(|line| line.contains("metrics were lost") && line.contains(&lost)), "{log}");
+    assert!(
+        log.lines().any(|line| line.contains("metrics were lost") && line.contains(&expected_text)),
+        "{log}"
+    );
 }
 
 #[test]
 #[ignore = "slow; tests/run includes it"]
 fn the_limit_that_status_names_for_a_dead_link_frees_the_healthy_one() {
-    let (fixture, dead) = (AgentFixture::new("starved"), Sink::alone());
-    dead.proxy().leave();
-    let write = |limit: &str| {
+    let fixture = AgentFixture::new("starved");
+    let dead_sink = Sink::alone();
+    dead_sink.proxy().leave();
+    let write_topology = |limit: &str| {
         let links = format!(
             "[{{ name: {LINK}, to: 'graphite://{}' }}, {{ name: dead, to: 'graphite://{}', {limit} }}]",
             fixture.sink.address(),
-            dead.address()
+            dead_sink.address()
         );
         let topology = fixture.topology_with(&spool(&fixture, "refuse").replace(MAX_SIZE, "32MiB"), "LINKS");
         let text = std::fs::read_to_string(topology).unwrap().replace("{ LINKS }", &links);
         fixture.scratch().write("topology.yaml", &text)
     };
     let points = Points::incompressible("starved", 5 * LINES_OF_A_FULL_SPOOL / 2);
+
     std::thread::scope(|scope| {
-        let mut agent = fixture.agent(&write(""));
+        let mut agent = fixture.agent(&write_topology(""));
         let producer = scope.spawn(|| plaintext(fixture.graphite(), &points, points.all()));
         until(LIMIT, "the remedy", || {
             let problems = agent.status()["problems"].to_string();
             when(problems.contains("fix dead, or give that link `max_size: 16MiB` and reload"), problems)
         });
         assert_eq!(agent.status()["losses"], serde_json::json!([]), "no default drops metrics");
-        write("max_size: 16MiB");
+
+        write_topology("max_size: 16MiB");
         agent.signal(Signal::HUP);
         agent.ready();
         producer.join().unwrap().unwrap();
+
         fixture.drained(&agent);
         assert_eq!(fixture.sink.ledger().compare(&points, points.all()).missing, [0; 0]);
         assert_ne!(agent.link_status("dead")["dropped_link_limit"]["lines"], 0);
@@ -182,12 +201,14 @@ fn grouped(lines: usize) -> String {
 }
 
 /// Checks that the loss is the first problem in the status, where it cannot be overlooked.
-fn check_that_the_loss_is_shown(fixture: &AgentFixture, agent: &Packetboat, dropped: usize) {
+fn check_that_the_loss_is_shown(fixture: &AgentFixture, agent: &Packetboat, dropped_lines: usize) {
     let status = output(&["status", "--url", &fixture.http().to_string()]);
-    let first = status.lines().find(|line| !line.is_empty() && !line.starts_with("agent edge")).unwrap();
-    let lost = format!("CRITICAL  link {LINK}: lost {} metrics from ", grouped(dropped));
-    assert!(first.starts_with(&lost), "{status}");
-    assert!(first.contains("(spool full, drop_oldest)"), "{status}");
+    let first_problem =
+        status.lines().find(|line| !line.is_empty() && !line.starts_with("agent edge")).unwrap();
+    let expected_text = format!("CRITICAL  link {LINK}: lost {} metrics from ", grouped(dropped_lines));
+    assert!(first_problem.starts_with(&expected_text), "{status}");
+    assert!(first_problem.contains("(spool full, drop_oldest)"), "{status}");
+
     until(LIMIT, "a forecast that the spool is full", || {
         let seconds = agent.metrics().get("packetboat_spool_full_seconds");
         when(seconds == Some(0.0), format!("{seconds:?}"))
@@ -202,9 +223,11 @@ fn a_reader_of_the_spool_file_causes_refusals_and_no_drops() {
     fixture.sink.proxy().leave();
     let mut agent = fixture.agent(&topology);
     let points = Points::incompressible("reader", LINES_OF_A_FULL_SPOOL / 4 * 3);
+
     let reader = rusqlite::Connection::open(fixture.spool().join("spool.db")).unwrap();
     reader.execute_batch("BEGIN").unwrap();
     reader.query_row("SELECT count(*) FROM batch", [], |_| Ok(())).unwrap();
+
     std::thread::scope(|scope| {
         let producer = scope.spawn(|| plaintext(fixture.graphite(), &points, points.all()));
         until(LIMIT, "a log line about the reader", || {
@@ -213,11 +236,14 @@ fn a_reader_of_the_spool_file_causes_refusals_and_no_drops() {
         });
         assert_eq!(agent.get("/readyz").unwrap().0, 503);
         assert_eq!(check_counters(&agent), 0, "no lines are dropped");
+
         drop(reader);
         producer.join().unwrap().unwrap();
     });
+
     agent.ready();
     assert_eq!(check_counters(&agent), 0, "no lines are dropped");
+
     fixture.sink.proxy().restore();
     fixture.drained(&agent);
     assert_eq!(fixture.sink.ledger().compare(&points, points.all()).missing, [0; 0]);
@@ -229,8 +255,11 @@ fn check_counters(agent: &Packetboat) -> usize {
     let status = agent.status();
     let lines = |counters: &serde_json::Value| counters["lines"].as_u64().unwrap();
     let link = status["spool"]["links"].as_array().unwrap().iter().find(|link| link["name"] == LINK).unwrap();
-    let (accepted, delivered) = (lines(&status["spool"]["accepted"]), lines(&link["delivered"]));
-    let (dropped, aside) = (lines(&link["dropped_spool_limit"]), lines(&link["aside"]));
+    let accepted = lines(&status["spool"]["accepted"]);
+    let delivered = lines(&link["delivered"]);
+    let dropped = lines(&link["dropped_spool_limit"]);
+    let aside = lines(&link["aside"]);
+
     let backlog = accepted.checked_sub(delivered + dropped + aside);
     assert_eq!(backlog, Some(lines(&link["backlog"])), "{status}");
     usize::try_from(dropped).unwrap()

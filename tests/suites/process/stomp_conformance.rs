@@ -41,9 +41,9 @@ impl TestClient {
     }
 
     /// Opens a session with one subscription to the queue, and waits for its receipt.
-    fn subscribed(edge: &Edge, version: &str, more: &str) -> Self {
+    fn subscribed(edge: &Edge, version: &str, extra_headers: &str) -> Self {
         let mut client = Self::new(edge, version);
-        client.asks(&format!("SUBSCRIBE\nid:s\ndestination:/queue/graphite\n{more}"));
+        client.asks(&format!("SUBSCRIBE\nid:s\ndestination:/queue/graphite\n{extra_headers}"));
         client
     }
 
@@ -54,7 +54,10 @@ impl TestClient {
 
     /// Reads the next frame, which must have this command.
     fn hears(&mut self, command: &str) -> Frame {
-        let frame = self.early.pop_front().unwrap_or_else(|| self.session.read().unwrap());
+        let frame = match self.early.pop_front() {
+            Some(frame) => frame,
+            None => self.session.read().unwrap(),
+        };
         assert_eq!(frame.command, command, "{frame:?}");
         frame
     }
@@ -67,14 +70,15 @@ impl TestClient {
 
     /// Checks that this RECEIPT comes next. MESSAGEs may come before it.
     fn is_told(&mut self, receipt: &str) {
-        let answer = loop {
+        let response = loop {
             let frame = self.session.read().unwrap();
             if frame.command != "MESSAGE" {
                 break frame;
             }
             self.early.push_back(frame);
         };
-        assert_eq!((&*answer.command, answer.header("receipt-id")), ("RECEIPT", Some(receipt)));
+        assert_eq!(&*response.command, "RECEIPT");
+        assert_eq!(response.header("receipt-id"), Some(receipt));
     }
 
     /// Checks that the next frame is an ERROR with this text, and that the agent then closes the connection.
@@ -118,8 +122,8 @@ fn line(name: &str) -> String {
     format!("{name} 1 1700000000")
 }
 
-fn send(name: &str, more: &str) -> String {
-    format!("SEND\ndestination:/queue/graphite\n{more}\n{}\0", line(name))
+fn send(name: &str, extra_headers: &str) -> String {
+    format!("SEND\ndestination:/queue/graphite\n{extra_headers}\n{}\0", line(name))
 }
 
 /// Sends one line. If no subscriber is waiting, the agent may merge it with later lines into one MESSAGE.

@@ -45,12 +45,14 @@ fn send_until_refused(
     numbers: Range<usize>,
     confirmed: &AtomicUsize,
 ) -> Range<usize> {
-    let is_confirmed = |&number: &usize| {
-        let is_ok = answer(socket, &points.lines(number..number + 1)).is_ok_and(|said| said == "ok\n");
-        confirmed.fetch_add(usize::from(is_ok), Ordering::SeqCst);
-        is_ok
-    };
-    numbers.start..numbers.start + numbers.take_while(is_confirmed).count()
+    for number in numbers.clone() {
+        let result = answer(socket, &points.lines(number..number + 1));
+        if !result.is_ok_and(|response| response == "ok\n") {
+            return numbers.start..number;
+        }
+        confirmed.fetch_add(1, Ordering::SeqCst);
+    }
+    numbers
 }
 
 #[test]
@@ -61,7 +63,8 @@ fn no_line_with_an_ok_is_missing_after_kill_9_or_a_stop() {
     let signals = [Signal::KILL, Signal::TERM, Signal::KILL];
     let points = Points::new("unix", 500, signals.len() * CLIENTS * POINTS_A_CLIENT);
     let mut shares = points.all().step_by(POINTS_A_CLIENT).map(|start| start..start + POINTS_A_CLIENT);
-    let mut taken = HashSet::new();
+
+    let mut confirmed_points = HashSet::new();
     for signal in signals {
         let confirmed = AtomicUsize::new(0);
         std::thread::scope(|scope| {
@@ -71,17 +74,26 @@ fn no_line_with_an_ok_is_missing_after_kill_9_or_a_stop() {
                 let confirmed = confirmed.load(Ordering::SeqCst);
                 when(confirmed > 100, confirmed)
             });
+
             agent.signal(signal);
             agent.wait(LIMIT);
-            taken.extend(clients.into_iter().flat_map(|client| client.join().unwrap()));
+            for client in clients {
+                confirmed_points.extend(client.join().unwrap());
+            }
         });
         assert_eq!(socket.exists(), signal == Signal::KILL, "only a killed agent leaves its socket");
+
         agent.restart();
         agent.ready();
     }
+
     fixture.drained(&agent);
     let missing = fixture.sink.ledger().compare(&points, points.all()).missing;
-    assert!(missing.iter().all(|number| !taken.contains(number)), "of {} taken", taken.len());
+    assert!(
+        missing.iter().all(|number| !confirmed_points.contains(number)),
+        "of {} taken",
+        confirmed_points.len()
+    );
 }
 
 #[test]
@@ -89,6 +101,7 @@ fn an_agent_that_stops_says_so_to_an_open_connection() {
     let fixture = AgentFixture::new("unix-stop");
     let (topology, socket) = topology(&fixture);
     let mut agent = fixture.agent(&topology);
+
     let mut client = UnixStream::connect(&socket).unwrap();
     client.write_all(b"a 1 1700000000\n").unwrap();
     until(LIMIT, "the line", || {
@@ -96,33 +109,39 @@ fn an_agent_that_stops_says_so_to_an_open_connection() {
         when(accepted == Some(1.0), format!("{accepted:?}"))
     });
     assert_eq!(agent.metrics().get("packetboat_connections{input=\"unix\"}"), Some(1.0));
+
     agent.signal(Signal::HUP);
     until(LIMIT, "a reload", || when(agent.log().contains("topology reloaded"), agent.log()));
     client.write_all(b"b 1 1700000000\n").unwrap();
+
     assert!(agent.terminate(LIMIT).success());
-    let mut said = String::new();
-    client.read_to_string(&mut said).unwrap();
-    assert_eq!(said, "error: the agent is shutting down\n");
+    let mut response = String::new();
+    client.read_to_string(&mut response).unwrap();
+    assert_eq!(response, "error: the agent is shutting down\n");
 }
 
 #[test]
 fn a_socket_in_use_is_left_alone() {
-    let (fixture, other) = (AgentFixture::new("unix-taken"), AgentFixture::new("unix-other"));
+    let fixture = AgentFixture::new("unix-taken");
+    let other = AgentFixture::new("unix-other");
     let (file, socket) = topology(&fixture);
     let check = || {
         let output = command(&["topology", "check", file.to_str().unwrap(), "--node", "edge"]);
         String::from_utf8(output.stdout).unwrap()
     };
     assert!(check().contains(&format!("unix {}: is free", socket.display())), "{}", check());
+
     let agent = fixture.agent(&file);
-    let own = format!("unix {}: is in use by this node, process {}", socket.display(), agent.id());
-    assert!(check().contains(&own), "{}", check());
+    let expected_report =
+        format!("unix {}: is in use by this node, process {}", socket.display(), agent.id());
+    assert!(check().contains(&expected_report), "{}", check());
 
     let text = std::fs::read_to_string(topology(&other).0).unwrap();
     let text = text.replace(&topology(&other).1.display().to_string(), &socket.display().to_string());
     let mut second: Packetboat = other.start(&other.scratch().write("topology.yaml", &text), &[]);
+
     assert!(!second.wait(LIMIT).success());
-    let taken = format!("another process is listening on {}", socket.display());
-    assert!(second.log().contains(&taken), "{}", second.log());
+    let expected_error = format!("another process is listening on {}", socket.display());
+    assert!(second.log().contains(&expected_error), "{}", second.log());
     assert_eq!(answer(&socket, "a 1 1700000000\n").unwrap(), "ok\n");
 }

@@ -36,7 +36,9 @@ const FORMS: [Form; 13] = [
     (
         "quoted",
         |file| {
-            file.lines().flat_map(|it| format!("\"{}\n", it.replacen(' ', "\" ", 1)).into_bytes()).collect()
+            file.lines()
+                .flat_map(|line| format!("\"{}\n", line.replacen(' ', "\" ", 1)).into_bytes())
+                .collect()
         },
         Some("quotes"),
     ),
@@ -46,23 +48,30 @@ const FORMS: [Form; 13] = [
 
 /// Sends each format to one input. `send` returns the response that the sender sees, if any.
 fn check(send: impl Fn(&OpenAgent, &[u8]) -> Option<String>) {
-    for (form, save, cause) in FORMS {
+    for (format_name, save, cause) in FORMS {
         let agent = OpenAgent::start(Scratch::new("saved"), &[]);
         let file: String = (0..20).map(|number| format!("größe.m{number} {number}.5 1700000000\n")).collect();
-        let told = send(&agent, &save(&file));
+
+        let response = send(&agent, &save(&file));
         let Some(cause) = cause else {
-            until(LIMIT, form, || when(agent.stored() == file, agent.stored() + &agent.dead_letters()));
-            assert_eq!(agent.dead_letters(), "", "{form}");
+            until(LIMIT, format_name, || {
+                when(agent.stored() == file, agent.stored() + &agent.dead_letters())
+            });
+            assert_eq!(agent.dead_letters(), "", "{format_name}");
             continue;
         };
-        match told {
-            Some(told) => assert!(told.contains(cause) && !told.contains('\0'), "{form}: {told}"),
-            None => until(LIMIT, form, || {
-                let (letters, problems) = (agent.dead_letters(), agent.problems());
-                when(letters.contains(cause) && problems.contains(cause), letters + &problems)
+
+        match response {
+            Some(response) => {
+                assert!(response.contains(cause) && !response.contains('\0'), "{format_name}: {response}")
+            }
+            None => until(LIMIT, format_name, || {
+                let dead_letters = agent.dead_letters();
+                let problems = agent.problems();
+                when(dead_letters.contains(cause) && problems.contains(cause), dead_letters + &problems)
             }),
         }
-        assert_eq!(agent.stored(), "", "{form}");
+        assert_eq!(agent.stored(), "", "{format_name}");
     }
 }
 
@@ -119,6 +128,7 @@ fn the_last_line_of_a_file_needs_no_line_end() {
     let agent = OpenAgent::start(Scratch::new("last-line"), &[]);
     let path = agent.scratch().path().join("metrics.txt");
     fs::write(&path, "a 1 1700000000\nb 2").unwrap();
+
     let mut emit = Command::new(binary());
     emit.args(["emit", "--to", &agent.ports().stomp().to_string(), "-"]).stdin(File::open(path).unwrap());
     assert_eq!(text(&emit.output().unwrap().stdout), "accepted 2 of 2\n");
@@ -131,9 +141,11 @@ fn a_text_in_blocks_over_udp_makes_no_wrong_metric() {
     let lines: Vec<String> =
         (0..400).map(|number| format!("web.requests.m{number} 12345 1700000000")).collect();
     let file = agent.scratch().write("metrics.txt", &(lines.join("\n") + "\n"));
+
     let script = format!("dd bs=1024 status=none <{} >/dev/udp/{}", file.display(), agent.ports().graphite());
     assert!(Command::new("bash").args(["-c", &script.replace(':', "/")]).status().unwrap().success());
     until(LIMIT, "the last line", || when(agent.stored().contains("m399 "), agent.stored()));
+
     let stored = agent.stored();
     assert!(stored.lines().all(|line| lines.iter().any(|sent| sent == line)), "{stored}");
     assert_eq!(
@@ -148,6 +160,7 @@ fn each_queue_has_a_path() {
     for path in ["/billing", "/queue/gr%C3%B6%C3%9Fe"] {
         assert!(post(agent.post(), path, "", b"a 1").ends_with("1 metrics accepted\n"), "{path}");
     }
+
     assert!(post(agent.post(), "/x", "", b"a 1").ends_with("/queue/graphite, /billing, /queue/größe\n"));
     assert!(post(agent.post(), "/", "", b"\x1b[2Ja 1").ends_with("name: \\u{1b}[2Ja 1\n"));
 }
@@ -155,12 +168,14 @@ fn each_queue_has_a_path() {
 #[test]
 fn many_zstd_bodies_at_once_wait_a_moment() {
     let agent = OpenAgent::start(Scratch::new("zstd"), &[]);
-    let (to, body) = (agent.post(), zstd::encode_all(&b"a 1\n"[..], 1).unwrap());
+    let address = agent.post();
+    let body = zstd::encode_all(&b"a 1\n"[..], 1).unwrap();
+
     std::thread::scope(|scope| {
         for _ in 0..200 {
             scope.spawn(|| {
-                let answer = post(to, "/", "Content-Encoding: zstd\r\n", &body);
-                assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
+                let response = post(address, "/", "Content-Encoding: zstd\r\n", &body);
+                assert!(response.starts_with("HTTP/1.1 200"), "{response}");
             });
         }
     });
@@ -171,6 +186,7 @@ fn many_zstd_bodies_at_once_wait_a_moment() {
 fn the_slip_of_an_undeclared_node_goes_on() {
     let agent = OpenAgent::start(Scratch::new("undeclared"), &[]);
     let mut node = Stomp::connect(agent.ports().stomp(), &[("packetboat-node", "old")]).unwrap();
+
     node.send("/queue/graphite", b"history 3 900000000").unwrap();
     assert_eq!(agent.stored(), "history 3 900000000\n");
 }

@@ -10,23 +10,27 @@ use super::{LIMIT, exchange};
 #[test]
 fn a_client_of_http_or_stomp_learns_its_port_and_leaves_nothing_behind() {
     let agent = OpenAgent::start(Scratch::new("wrong-port"), &[]);
-    let (graphite, port) =
-        (agent.ports().graphite(), |address: std::net::SocketAddr| format!("port {} ", address.port()));
+    let graphite = agent.ports().graphite();
+    let port_hint = |address: std::net::SocketAddr| format!("port {} ", address.port());
+
     for method in ["GET", "HEAD", "POST"] {
         let request =
             format!("{method} /metrics HTTP/1.1\r\nDNT: 1\r\nAuthorization: Basic c2VjcmV0\r\n\r\na 1\n");
-        let answer = exchange(graphite, request.as_bytes(), false);
-        assert!(answer.starts_with("HTTP/1.1 400 "), "{answer}");
+        let response = exchange(graphite, request.as_bytes(), false);
+        assert!(response.starts_with("HTTP/1.1 400 "), "{response}");
         assert!(
-            answer.contains(&port(agent.post())) && answer.contains(&port(agent.ports().http())),
-            "{answer}"
+            response.contains(&port_hint(agent.post()))
+                && response.contains(&port_hint(agent.ports().http())),
+            "{response}"
         );
     }
-    let (to, file) =
-        (graphite.to_string(), agent.scratch().write("passcode", "sea-mail\n").display().to_string());
-    let emitted = emit_one(&to, &["--login", "web", "--passcode-file", &file]);
-    assert!(text(&emitted.stderr).contains(&port(agent.ports().stomp())), "{emitted:?}");
-    assert!(!text(&emitted.stderr).contains("login"), "{emitted:?}");
+
+    let graphite_address = graphite.to_string();
+    let file = agent.scratch().write("passcode", "sea-mail\n").display().to_string();
+    let output = emit_one(&graphite_address, &["--login", "web", "--passcode-file", &file]);
+    assert!(text(&output.stderr).contains(&port_hint(agent.ports().stomp())), "{output:?}");
+    assert!(!text(&output.stderr).contains("login"), "{output:?}");
+
     until(LIMIT, "a warning", || when(agent.problems().contains("it speaks STOMP"), agent.problems()));
     assert_eq!([agent.stored(), agent.dead_letters()], ["", ""]);
 }
@@ -36,8 +40,10 @@ fn a_settings_file_makes_no_metric_and_leaves_no_secret() {
     let agent = OpenAgent::start(Scratch::new("settings"), &[]);
     let file =
         "{\n  \"users\": 3\n}\nport: 80\n[db]\npassword = sea-mail\n# 5\nAuthorization: Bearer sea-mail\n";
+
     exchange(agent.ports().graphite(), file.as_bytes(), true);
-    let letters = agent.dead_letters();
-    assert_eq!((&*agent.stored(), letters.lines().count()), ("", 8), "{letters}");
-    assert!(!letters.contains("sea-mail"), "{letters}");
+
+    let dead_letters = agent.dead_letters();
+    assert_eq!((&*agent.stored(), dead_letters.lines().count()), ("", 8), "{dead_letters}");
+    assert!(!dead_letters.contains("sea-mail"), "{dead_letters}");
 }

@@ -44,6 +44,7 @@ fn undefined_escapes_are_fatal() {
 fn the_first_of_repeated_headers_counts() {
     let edge = Edge::keeping();
     let mut client = TestClient::new(&edge, "1.2");
+
     client.say(send("a", "destination:/queue/other\nreceipt:first\nreceipt:second\n"));
     client.is_told("first");
 }
@@ -56,8 +57,10 @@ fn a_body_with_its_length_may_hold_nul() {
     let mut client = TestClient::new(&edge, "1.2");
     let body = format!("{}\nb\0ad 1 1700000000\n", line("good"));
     let length = body.len();
+
     client.say(format!("SEND\ndestination:/queue/graphite\ncontent-length:{length}\nreceipt:1\n\n{body}\0"));
     client.say(send("next", "receipt:2\n"));
+
     client.is_told("1");
     client.is_told("2");
     // The line with the NUL is invalid; the other two are accepted.
@@ -69,6 +72,7 @@ fn a_body_with_its_length_may_hold_nul() {
 fn eols_may_follow_a_frame() {
     let edge = Edge::keeping();
     let mut client = TestClient::new(&edge, "1.2");
+
     client.say(format!("\n\r\n{}\n\r\n\n\n{}\r\n", send("a", "receipt:1\n"), send("b", "receipt:2\n")));
     client.is_told("1");
     client.is_told("2");
@@ -85,10 +89,12 @@ fn frames_over_the_size_limits_are_errors() {
         client.say(frame);
         client.ends_with_error(expected);
     };
-    let many: String = (0..200).map(|number| format!("x-{number}:1\n")).collect();
-    check(&send("a", &many), "headers");
+
+    let many_headers: String = (0..200).map(|number| format!("x-{number}:1\n")).collect();
+    check(&send("a", &many_headers), "headers");
     check(&format!("SEND\nx:{}", "y".repeat(20_000)), "headers");
     check("SEND\ndestination:/queue/graphite\ncontent-length:100000000\n\n", "body");
+
     append(&edge, "others.do.not.notice");
 }
 
@@ -101,28 +107,32 @@ fn heart_beats_come_as_often_as_agreed() {
         let mut stream = TcpStream::connect(edge.stomp()).unwrap();
         let connect = format!("CONNECT\naccept-version:1.2\nhost:h\nheart-beat:{heart_beat}\n\n\0");
         stream.write_all(connect.as_bytes()).unwrap();
-        let mut connected = [0; 4096];
-        let read = stream.read(&mut connected).unwrap();
+
+        let mut response = [0; 4096];
+        let length = stream.read(&mut response).unwrap();
         // The first heartbeat may arrive in the same read.
-        let frame = connected[..read].trim_ascii_end();
+        let frame = response[..length].trim_ascii_end();
         assert!(frame.ends_with(b"\0"), "{:?}", String::from_utf8_lossy(frame));
         stream
     };
-    let mut beating = open("0,1000");
-    let mut silent = open("0,0");
-    beating.set_read_timeout(Some(Duration::from_millis(1))).unwrap();
-    let mut beats = 0;
+
+    let mut heartbeat_client = open("0,1000");
+    let mut silent_client = open("0,0");
+
+    heartbeat_client.set_read_timeout(Some(Duration::from_millis(1))).unwrap();
+    let mut heartbeats = 0;
     until(BEATS_LIMIT, "beats", || {
         let mut octets = [0; 16];
-        if let Ok(read) = beating.read(&mut octets) {
-            assert!(octets[..read].iter().all(|octet| *octet == b'\n') && read > 0, "{octets:?}");
-            beats += read;
+        if let Ok(length) = heartbeat_client.read(&mut octets) {
+            assert!(octets[..length].iter().all(|octet| *octet == b'\n') && length > 0, "{octets:?}");
+            heartbeats += length;
         }
-        when(beats >= BEATS, beats)
+        when(heartbeats >= BEATS, heartbeats)
     });
-    silent.set_read_timeout(Some(Duration::from_millis(1))).unwrap();
-    let nothing = silent.read(&mut [0; 16]).unwrap_err();
-    assert!(matches!(nothing.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut), "{nothing}");
+
+    silent_client.set_read_timeout(Some(Duration::from_millis(1))).unwrap();
+    let error = silent_client.read(&mut [0; 16]).unwrap_err();
+    assert!(matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut), "{error}");
 }
 
 /// STOMP 1.2, "SEND": "If the server cannot successfully process the SEND frame for any reason, the server
@@ -134,6 +144,7 @@ fn a_refused_send_gets_an_error_and_ends_the_connection() {
         let mut client = TestClient::new(&edge, version);
         client.say(send("a", "receipt:before\n"));
         client.say("SEND\ndestination:/queue/other\nreceipt:bad\n\na 1 2\0");
+
         client.is_told("before");
         assert_eq!(client.ends_with_error("unknown destination").header("receipt-id"), Some("bad"));
     }
@@ -146,15 +157,19 @@ fn every_frame_has_its_receipt() {
     append(&edge, "a");
     let mut client = TestClient::subscribed(&edge, "1.2", "ack:client-individual\n");
     let id = client.gets("a");
+
     client.asks("BEGIN\ntransaction:t\n");
     client.say(send("b", "transaction:t\nreceipt:send\n"));
     client.is_told("send");
     client.asks(&format!("ACK\nid:{id}\ntransaction:t\n"));
     client.asks("ABORT\ntransaction:t\n");
+
     client.asks(&format!("NACK\nid:{id}\n"));
     client.asks("UNSUBSCRIBE\nid:s\n");
+
     client.asks("BEGIN\ntransaction:t\n");
     client.asks("COMMIT\ntransaction:t\n");
+
     client.asks("DISCONNECT\n");
     client.ends();
 }

@@ -15,6 +15,7 @@ fn sends_and_acks_of_a_transaction_take_effect_together() {
     append(&edge, "a");
     let mut client = TestClient::subscribed(&edge, "1.2", "ack:client-individual\nprefetch-count:1\n");
     let id = client.gets("a");
+
     for end in ["ABORT", "COMMIT"] {
         edge.subscribers_had(0, 1);
         client.asks("BEGIN\ntransaction:t\n");
@@ -24,6 +25,7 @@ fn sends_and_acks_of_a_transaction_take_effect_together() {
         edge.subscribers_had(0, 1);
         client.asks(&format!("{end}\ntransaction:t\n"));
     }
+
     edge.subscribers_had(1, 1);
     client.gets("b");
 }
@@ -35,13 +37,16 @@ fn a_nack_in_a_transaction_waits_for_its_commit() {
     append(&edge, "a");
     let mut client = TestClient::subscribed(&edge, "1.2", "ack:client-individual\n");
     let id = client.gets("a");
+
     client.asks("BEGIN\ntransaction:t\n");
     client.asks(&format!("NACK\nid:{id}\ntransaction:t\n"));
     client.asks("ABORT\ntransaction:t\n");
+
     // The aborted NACK had no effect, so the client can still reject the message and acknowledge its redelivery.
     client.asks("BEGIN\ntransaction:t\n");
     client.asks(&format!("NACK\nid:{id}\ntransaction:t\n"));
     client.asks("COMMIT\ntransaction:t\n");
+
     let message = client.hears("MESSAGE");
     assert_eq!(message.header("redelivered"), Some("true"));
     client.asks(&format!("ACK\nid:{}\n", message.header("ack").unwrap()));
@@ -54,18 +59,21 @@ fn a_nack_in_a_transaction_waits_for_its_commit() {
 fn an_open_transaction_ends_with_its_session() {
     let edge = Edge::keeping();
     append(&edge, "a");
+
     for disconnects in [true, false] {
         let mut client = TestClient::subscribed(&edge, "1.2", "ack:client\n");
         let id = client.gets("a");
         client.asks("BEGIN\ntransaction:t\n");
         client.say(send("b", "transaction:t\n"));
         client.asks(&format!("ACK\nid:{id}\ntransaction:t\n"));
+
         if disconnects {
             client.asks("DISCONNECT\n");
             client.ends();
         }
         edge.subscribers_had(0, 1);
     }
+
     TestClient::subscribed(&edge, "1.2", "").gets("a");
     edge.subscribers_had(1, 0);
 }
@@ -75,16 +83,17 @@ fn an_open_transaction_ends_with_its_session() {
 #[test]
 fn the_receipt_of_disconnect_is_the_last_frame() {
     let edge = Edge::keeping();
-    for (turn, version) in VERSIONS.into_iter().enumerate() {
+    for (round, version) in VERSIONS.into_iter().enumerate() {
         let mut client = TestClient::new(&edge, version);
         let sends: String = (0..100).map(|number| send("a", &format!("receipt:{number}\n"))).collect();
         client.say(sends + "DISCONNECT\nreceipt:bye\n\n\0" + &send("late", "receipt:late\n"));
+
         for number in 0..100 {
             client.is_told(&number.to_string());
         }
         client.is_told("bye");
         client.ends();
-        edge.subscribers_had(0, (turn as i64 + 1) * 100);
+        edge.subscribers_had(0, (round as i64 + 1) * 100);
     }
 }
 
@@ -95,8 +104,10 @@ fn the_receipt_of_disconnect_comes_after_earlier_acks_are_processed() {
     append(&edge, "a");
     let mut client = TestClient::subscribed(&edge, "1.2", "ack:client\n");
     let id = client.gets("a");
+
     client.say(format!("ACK\nid:{id}\n\n\0"));
     client.asks("DISCONNECT\n");
+
     let counters = edge.agent.link_status(tests::deployment::running_agent::SUBSCRIBERS);
     assert_eq!(
         (&counters["delivered"]["lines"], &counters["backlog"]["lines"]),
@@ -117,6 +128,7 @@ fn a_message_has_the_required_headers() {
             append(&edge, name);
             client.hears("MESSAGE")
         });
+
         for message in &messages {
             assert_eq!(message.header("destination"), Some("/queue/graphite"));
             assert_eq!(message.header("subscription"), Some("s"));
@@ -124,6 +136,7 @@ fn a_message_has_the_required_headers() {
             assert_eq!(message.header("content-length"), Some(&*message.body.len().to_string()));
             assert_eq!(message.header("ack").is_some(), has_ack, "{version}");
         }
+
         let [first, second] = messages.each_ref().map(|message| message.header("message-id").unwrap());
         assert_ne!(first, second);
         let id = if version == "1.2" { "id" } else { "subscription:s\nmessage-id" };
@@ -135,11 +148,12 @@ fn a_message_has_the_required_headers() {
 #[test]
 fn connect_and_stomp_are_both_answered() {
     let edge = Edge::keeping();
-    for opening in ["CONNECT", "STOMP"] {
+    for command in ["CONNECT", "STOMP"] {
         let mut stream = TcpStream::connect(edge.stomp()).unwrap();
-        write!(stream, "{opening}\r\naccept-version:1.2\r\nhost:h\r\n\r\n\0").unwrap();
-        let mut answer = [0; 10];
-        stream.read_exact(&mut answer).unwrap();
-        assert_eq!(&answer, b"CONNECTED\n");
+        write!(stream, "{command}\r\naccept-version:1.2\r\nhost:h\r\n\r\n\0").unwrap();
+
+        let mut response = [0; 10];
+        stream.read_exact(&mut response).unwrap();
+        assert_eq!(&response, b"CONNECTED\n");
     }
 }

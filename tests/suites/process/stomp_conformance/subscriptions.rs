@@ -29,13 +29,15 @@ fn an_invalid_subscription_gets_an_error_and_ends_the_connection() {
 #[test]
 fn subscription_ids_are_unique_in_a_session() {
     let edge = Edge::keeping();
-    let mut one = TestClient::subscribed(&edge, "1.2", "");
-    let mut other = TestClient::subscribed(&edge, "1.2", "");
-    one.asks("UNSUBSCRIBE\nid:s\n");
-    one.asks("SUBSCRIBE\nid:s\ndestination:/queue/graphite\n");
-    one.say("SUBSCRIBE\nid:s\ndestination:/queue/graphite\n\n\0");
-    one.ends_with_error("is already open");
-    other.is_quiet();
+    let mut first_client = TestClient::subscribed(&edge, "1.2", "");
+    let mut other_client = TestClient::subscribed(&edge, "1.2", "");
+
+    first_client.asks("UNSUBSCRIBE\nid:s\n");
+    first_client.asks("SUBSCRIBE\nid:s\ndestination:/queue/graphite\n");
+
+    first_client.say("SUBSCRIBE\nid:s\ndestination:/queue/graphite\n\n\0");
+    first_client.ends_with_error("is already open");
+    other_client.is_quiet();
 }
 
 /// STOMP 1.0, "SUBSCRIBE": the id is optional. Without it, UNSUBSCRIBE names the destination, and ACK names
@@ -45,9 +47,12 @@ fn version_1_0_subscribes_without_an_id() {
     let edge = Edge::keeping();
     append(&edge, "a");
     let mut client = TestClient::new(&edge, "1.0");
+
     client.asks("SUBSCRIBE\ndestination:/queue/graphite\nack:client\n");
     let message = client.hears("MESSAGE");
-    assert_eq!((message.header("subscription"), message.header("ack")), (None, None));
+    assert_eq!(message.header("subscription"), None);
+    assert_eq!(message.header("ack"), None);
+
     client.asks(&format!("ACK\nmessage-id:{}\n", message.header("message-id").unwrap()));
     client.asks("UNSUBSCRIBE\ndestination:/queue/graphite\n");
     edge.subscribers_had(1, 0);
@@ -58,11 +63,11 @@ fn version_1_0_subscribes_without_an_id() {
 #[test]
 fn without_an_ack_header_messages_need_no_ack() {
     let edge = Edge::keeping();
-    for (turn, version) in VERSIONS.into_iter().enumerate() {
+    for (round, version) in VERSIONS.into_iter().enumerate() {
         append(&edge, "a");
         let mut client = TestClient::subscribed(&edge, version, "");
         assert_eq!(client.hears("MESSAGE").header("ack"), None);
-        edge.subscribers_had(turn as i64 + 1, 0);
+        edge.subscribers_had(round as i64 + 1, 0);
     }
 }
 
@@ -72,18 +77,20 @@ fn without_an_ack_header_messages_need_no_ack() {
 #[test]
 fn a_cumulative_ack_does_not_cover_later_messages() {
     let edge = Edge::keeping();
-    for (turn, version) in VERSIONS.into_iter().enumerate() {
+    for (round, version) in VERSIONS.into_iter().enumerate() {
         let mut client = TestClient::subscribed(&edge, version, "ack:client\n");
         let [_, second, _] = client.is_sent(&edge, ["a", "b", "c"]);
+
         let id = if version == "1.2" { "id" } else { "subscription:s\nmessage-id" };
         client.asks(&format!("ACK\n{id}:{second}\n"));
-        let delivered = turn as i64 * 3;
+        let delivered = round as i64 * 3;
         edge.subscribers_had(delivered + 2, 1);
         drop(client);
 
-        let mut next = TestClient::subscribed(&edge, version, "");
-        let message = next.hears("MESSAGE");
-        assert_eq!((message.text(), message.header("redelivered")), (line("c"), Some("true")));
+        let mut next_client = TestClient::subscribed(&edge, version, "");
+        let message = next_client.hears("MESSAGE");
+        assert_eq!(message.text(), line("c"));
+        assert_eq!(message.header("redelivered"), Some("true"));
         edge.subscribers_had(delivered + 3, 0);
     }
 }
@@ -96,9 +103,11 @@ fn an_individual_ack_does_not_cover_earlier_messages() {
     for version in ["1.1", "1.2"] {
         let mut client = TestClient::subscribed(&edge, version, "ack:client-individual\n");
         let [_, second] = client.is_sent(&edge, ["a", "b"]);
+
         let id = if version == "1.2" { "id" } else { "subscription:s\nmessage-id" };
         client.asks(&format!("ACK\n{id}:{second}\n"));
         drop(client);
+
         TestClient::subscribed(&edge, version, "").gets("a");
     }
     edge.subscribers_had(4, 0);
@@ -111,16 +120,19 @@ fn unsubscribe_ends_one_subscription() {
     let edge = Edge::keeping();
     let mut client = TestClient::subscribed(&edge, "1.2", "");
     client.asks("SUBSCRIBE\nid:t\ndestination:/queue/graphite\n");
+
     client.asks("UNSUBSCRIBE\nid:s\n");
     for _ in 0..4 {
         append(&edge, "a");
         assert_eq!(client.hears("MESSAGE").header("subscription"), Some("t"));
     }
+
     client.asks("UNSUBSCRIBE\nid:t\n");
     append(&edge, "b");
-    let mut other = TestClient::subscribed(&edge, "1.2", "");
-    other.gets("b");
+    let mut other_client = TestClient::subscribed(&edge, "1.2", "");
+    other_client.gets("b");
     client.is_quiet();
+
     client.say("UNSUBSCRIBE\nid:s\n\n\0");
     client.ends_with_error("there is no open subscription");
 }
@@ -150,12 +162,17 @@ fn nacked_messages_are_redelivered() {
     let edge = Edge::keeping();
     let mut client = TestClient::subscribed(&edge, "1.2", "ack:client\n");
     let [_, second] = client.is_sent(&edge, ["a", "b"]);
+
     // In the mode `client`, a NACK is cumulative, like an ACK.
     client.asks(&format!("NACK\nid:{second}\n"));
-    let mut again = [client.hears("MESSAGE"), client.hears("MESSAGE")];
-    assert!(again.iter().all(|message| message.header("redelivered") == Some("true")), "{again:?}");
-    again.sort_by_key(Frame::text);
-    assert_eq!(again.each_ref().map(Frame::text), ["a", "b"].map(line));
+
+    let mut redeliveries = [client.hears("MESSAGE"), client.hears("MESSAGE")];
+    assert!(
+        redeliveries.iter().all(|message| message.header("redelivered") == Some("true")),
+        "{redeliveries:?}"
+    );
+    redeliveries.sort_by_key(Frame::text);
+    assert_eq!(redeliveries.each_ref().map(Frame::text), ["a", "b"].map(line));
     edge.subscribers_had(0, 2);
 }
 
@@ -166,6 +183,7 @@ fn version_1_0_has_no_nack() {
     append(&edge, "a");
     let mut client = TestClient::subscribed(&edge, "1.0", "ack:client\n");
     let id = client.gets("a");
+
     client.say(format!("NACK\nmessage-id:{id}\n\n\0"));
     client.ends_with_error("STOMP 1.0 does not support NACK");
 }

@@ -7,6 +7,7 @@
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::io::Read as _;
+use std::ops::Range;
 
 use crate::checks::strace::Call;
 
@@ -32,34 +33,54 @@ pub enum Fault {
 
 /// Checks each of `sends`, which maps a `receipt` to one of its lines, with the LF.
 pub fn faults(calls: &[Call], sends: &BTreeMap<String, String>) -> Vec<Fault> {
-    let (commits, syncs, receipts) = (commits(calls), syncs(calls), receipts(calls));
-    let fault = |(id, line): (&String, &String)| {
-        let Some(&left) = receipts.get(id) else { return Some(Fault::NoReceipt(id.clone())) };
-        let Some(&written) = commits.get(line).filter(|&&written| written < left) else {
-            return Some(Fault::NotWritten(id.clone()));
+    let commits = commits(calls);
+    let syncs = syncs(calls);
+    let receipts = receipts(calls);
+
+    let mut violations = Vec::new();
+    for (id, line) in sends {
+        let Some(&receipt_sent_at) = receipts.get(id) else {
+            violations.push(Fault::NoReceipt(id.clone()));
+            continue;
         };
-        let is_between = |&(began, ended): &(usize, usize)| began > written && ended < left;
-        (!syncs.iter().any(is_between)).then(|| Fault::NotSynced(id.clone()))
-    };
-    sends.iter().filter_map(fault).collect()
+
+        let committed_at = match commits.get(line) {
+            Some(&position) if position < receipt_sent_at => position,
+            _ => {
+                violations.push(Fault::NotWritten(id.clone()));
+                continue;
+            }
+        };
+
+        let is_synced = syncs.iter().any(|sync| sync.start > committed_at && sync.end < receipt_sent_at);
+        if !is_synced {
+            violations.push(Fault::NotSynced(id.clone()));
+        }
+    }
+    violations
 }
 
 /// For each line, the end of the write that completed its transaction.
 fn commits(calls: &[Call]) -> HashMap<String, usize> {
     let mut commits = HashMap::new();
-    let mut lines = HashSet::new();
+    let mut uncommitted_lines = HashSet::new();
     let mut is_commit = false;
+
     for call in calls.iter().filter(|call| call.name == "pwrite64" && call.target.ends_with(LOG)) {
-        let Some((ended, 1..)) = call.ended else { continue };
+        // Skip writes that failed or never returned.
+        let Some((end, 1..)) = call.ended else { continue };
+
         if call.bytes.len() == FRAME_HEAD_BYTES {
             // These bytes hold the size of the database after a commit. They are zero in other frames.
             is_commit = call.bytes[4..8] != [0; 4];
             continue;
         }
-        lines.extend(lines_of_page(&call.bytes));
-        if std::mem::take(&mut is_commit) {
-            for line in lines.drain() {
-                commits.entry(line).or_insert(ended);
+
+        uncommitted_lines.extend(lines_of_page(&call.bytes));
+        if is_commit {
+            is_commit = false;
+            for line in uncommitted_lines.drain() {
+                commits.entry(line).or_insert(end);
             }
         }
     }
@@ -68,11 +89,13 @@ fn commits(calls: &[Call]) -> HashMap<String, usize> {
 
 /// The lines of every compressed body that lies completely in the page.
 fn lines_of_page(page: &[u8]) -> Vec<String> {
-    let starts = page.windows(ZSTD_MAGIC.len()).enumerate().filter(|(_, bytes)| *bytes == ZSTD_MAGIC);
-    starts
-        .filter_map(|(start, _)| decompress(&page[start..]))
-        .flat_map(|body| body.split_inclusive('\n').map(str::to_owned).collect::<Vec<_>>())
-        .collect()
+    let mut lines = Vec::new();
+    for start in memchr::memmem::find_iter(page, &ZSTD_MAGIC) {
+        if let Some(body) = decompress(&page[start..]) {
+            lines.extend(body.split_inclusive('\n').map(str::to_owned));
+        }
+    }
+    lines
 }
 
 fn decompress(bytes: &[u8]) -> Option<String> {
@@ -82,15 +105,16 @@ fn decompress(bytes: &[u8]) -> Option<String> {
     Some(body)
 }
 
-/// The beginning and the end of each successful sync of the log.
-fn syncs(calls: &[Call]) -> Vec<(usize, usize)> {
-    let of_log =
-        |call: &&Call| matches!(call.name.as_str(), "fsync" | "fdatasync") && call.target.ends_with(LOG);
-    let ended = |call: &Call| match call.ended {
-        Some((ended, 0)) => Some((call.began, ended)),
-        _ => None,
-    };
-    calls.iter().filter(of_log).filter_map(ended).collect()
+/// The trace positions at which each successful WAL sync started and ended.
+fn syncs(calls: &[Call]) -> Vec<Range<usize>> {
+    let mut syncs = Vec::new();
+    for call in calls {
+        let is_wal_sync = matches!(call.name.as_str(), "fsync" | "fdatasync") && call.target.ends_with(LOG);
+        if is_wal_sync && let Some((end, 0)) = call.ended {
+            syncs.push(call.began..end);
+        }
+    }
+    syncs
 }
 
 /// The trace position at which each RECEIPT write started.
@@ -113,28 +137,32 @@ mod tests {
 
     const LOG_PATH: &str = "/var/lib/spool.db-wal";
 
+    /// The name, target and bytes of a system call.
+    type TraceStep = (&'static str, &'static str, Vec<u8>);
+
     /// Builds a trace of sequential, non-overlapping calls.
-    fn in_order(steps: &[(&str, &str, Vec<u8>)]) -> Vec<Call> {
-        let call = |(line, (name, target, bytes)): (usize, &(&str, &str, Vec<u8>))| {
-            let returned = if name.contains("sync") { 0 } else { bytes.len() as i64 };
-            Call {
+    fn in_order(steps: &[TraceStep]) -> Vec<Call> {
+        let mut calls = Vec::new();
+        for (line, (name, target, bytes)) in steps.iter().enumerate() {
+            let return_value = if name.contains("sync") { 0 } else { bytes.len() as i64 };
+            calls.push(Call {
                 name: (*name).to_owned(),
                 target: (*target).to_owned(),
                 bytes: bytes.clone(),
                 began: line,
-                ended: Some((line, returned)),
-            }
-        };
-        steps.iter().enumerate().map(call).collect()
+                ended: Some((line, return_value)),
+            });
+        }
+        calls
     }
 
-    fn head(is_commit: bool) -> (&'static str, &'static str, Vec<u8>) {
+    fn head(is_commit: bool) -> TraceStep {
         let mut head = vec![7; FRAME_HEAD_BYTES];
         head[4..8].copy_from_slice(&u32::from(is_commit).to_be_bytes());
         ("pwrite64", LOG_PATH, head)
     }
 
-    fn page(lines: &[&str]) -> (&'static str, &'static str, Vec<u8>) {
+    fn page(lines: &[&str]) -> TraceStep {
         let mut page = b"a page, and in it ".to_vec();
         for line in lines {
             page.extend(zstd::encode_all(line.as_bytes(), 1).unwrap());
@@ -143,42 +171,45 @@ mod tests {
         ("pwrite64", LOG_PATH, page)
     }
 
-    fn sync() -> (&'static str, &'static str, Vec<u8>) {
+    fn sync() -> TraceStep {
         ("fdatasync", LOG_PATH, Vec::new())
     }
 
-    fn receipt(ids: &[&str]) -> (&'static str, &'static str, Vec<u8>) {
+    fn receipt(ids: &[&str]) -> TraceStep {
         let frames: String = ids.iter().map(|id| format!("RECEIPT\nreceipt-id:{id}\n\n\0\n")).collect();
         ("sendto", "socket:[77]", frames.into_bytes())
     }
 
     #[track_caller]
-    fn check(steps: &[(&str, &str, Vec<u8>)], expected: &[Fault]) {
+    fn check(steps: &[TraceStep], expected: &[Fault]) {
         let sends = [("1", "a 1 1\n"), ("2", "b 2 2\n")].map(|(id, line)| (id.to_owned(), line.to_owned()));
         assert_eq!(faults(&in_order(steps), &sends.into()), expected);
     }
 
     #[test]
     fn a_group_that_is_synced_before_its_receipts_is_no_fault() {
-        let both = page(&["a 1 1\n", "b 2 2\n"]);
-        check(&[head(true), both.clone(), sync(), receipt(&["1"]), receipt(&["2"])], &[]);
-        let joined = page(&["x 0 0\na 1 1\nb 2 2\n"]);
-        check(&[head(false), joined, head(true), page(&[]), sync(), receipt(&["2", "1"])], &[]);
+        let two_bodies = page(&["a 1 1\n", "b 2 2\n"]);
+        check(&[head(true), two_bodies.clone(), sync(), receipt(&["1"]), receipt(&["2"])], &[]);
+
+        let one_body = page(&["x 0 0\na 1 1\nb 2 2\n"]);
+        check(&[head(false), one_body, head(true), page(&[]), sync(), receipt(&["2", "1"])], &[]);
     }
 
     #[test]
     fn a_receipt_before_the_sync_is_found() {
-        let both = page(&["a 1 1\n", "b 2 2\n"]);
+        let two_bodies = page(&["a 1 1\n", "b 2 2\n"]);
         let expected = [Fault::NotSynced("1".to_owned())];
-        check(&[head(true), both.clone(), receipt(&["1"]), sync(), receipt(&["2"])], &expected);
-        let never = ["1", "2"].map(|id| Fault::NotSynced(id.to_owned()));
-        check(&[sync(), head(true), both, receipt(&["1", "2"])], &never);
+        check(&[head(true), two_bodies.clone(), receipt(&["1"]), sync(), receipt(&["2"])], &expected);
+
+        let both_unsynced = ["1", "2"].map(|id| Fault::NotSynced(id.to_owned()));
+        check(&[sync(), head(true), two_bodies, receipt(&["1", "2"])], &both_unsynced);
     }
 
     #[test]
     fn the_sync_of_an_earlier_group_does_not_count() {
         let steps = [head(true), page(&["a 1 1\n"]), sync(), head(true), page(&["a 1 1\n", "b 2 2\n"])];
         let expected = [Fault::NotSynced("2".to_owned())];
+
         check(&[&steps[..], &[receipt(&["1", "2"])]].concat(), &expected);
         check(&[&steps[..], &[receipt(&["1"]), sync(), receipt(&["2"])]].concat(), &[]);
     }
@@ -192,15 +223,16 @@ mod tests {
 
     #[test]
     fn a_sync_of_another_file_or_a_failed_sync_does_not_count() {
-        let written = [head(true), page(&["a 1 1\n", "b 2 2\n"])];
-        let of_database = ("fdatasync", "/var/lib/spool.db", Vec::new());
+        let commit = [head(true), page(&["a 1 1\n", "b 2 2\n"])];
+        let database_sync = ("fdatasync", "/var/lib/spool.db", Vec::new());
         let expected = ["1", "2"].map(|id| Fault::NotSynced(id.to_owned()));
-        check(&[&written[..], &[of_database, receipt(&["1", "2"])]].concat(), &expected);
+        check(&[&commit[..], &[database_sync, receipt(&["1", "2"])]].concat(), &expected);
 
-        let mut calls = in_order(&[&written[..], &[sync(), receipt(&["1"])]].concat());
+        let mut calls = in_order(&[&commit[..], &[sync(), receipt(&["1"])]].concat());
         calls[2].ended = Some((2, -1));
         let sends = [("1".to_owned(), "a 1 1\n".to_owned())].into();
         assert_eq!(faults(&calls, &sends), [Fault::NotSynced("1".to_owned())]);
+
         calls[2].ended = None;
         assert_eq!(faults(&calls, &sends), [Fault::NotSynced("1".to_owned())]);
     }
@@ -209,6 +241,7 @@ mod tests {
     fn a_sync_that_has_not_ended_when_the_receipt_leaves_does_not_count() {
         let mut calls = in_order(&[head(true), page(&["a 1 1\n"]), sync(), receipt(&["1"])]);
         calls[2].ended = Some((9, 0));
+
         let sends = [("1".to_owned(), "a 1 1\n".to_owned())].into();
         assert_eq!(faults(&calls, &sends), [Fault::NotSynced("1".to_owned())]);
     }
@@ -217,6 +250,7 @@ mod tests {
     fn missing_writes_and_missing_receipts_are_found() {
         let expected = [Fault::NotWritten("1".to_owned()), Fault::NoReceipt("2".to_owned())];
         check(&[receipt(&["1"]), head(true), page(&["a 1 1\n"]), sync()], &expected);
+
         let expected = [Fault::NotWritten("1".to_owned()), Fault::NotWritten("2".to_owned())];
         check(&[head(true), page(&["c 3 3\n"]), sync(), receipt(&["1", "2"])], &expected);
     }

@@ -49,21 +49,25 @@ impl Ledger {
     pub fn enter(&self, line: &[u8]) -> Option<Key> {
         let mut records = self.records();
         records.lines += 1;
+
         let text = String::from_utf8_lossy(line);
         let Some((key, value)) = parse(&text) else {
             records.bad.push(text.into_owned());
             return None;
         };
+
         let entry = records.seen.entry(key.clone()).or_default();
-        entry.altered |= entry.times > 0 && entry.value != value;
+        if entry.times > 0 && entry.value != value {
+            entry.altered = true;
+        }
         entry.times += 1;
         value.clone_into(&mut entry.value);
         Some(key)
     }
 
     /// Records the last line of a connection, if it had no LF.
-    pub fn enter_partial(&self, rest: &[u8]) {
-        self.records().partial.push(String::from_utf8_lossy(rest).into_owned());
+    pub fn enter_partial(&self, partial_line: &[u8]) {
+        self.records().partial.push(String::from_utf8_lossy(partial_line).into_owned());
     }
 
     /// Records that the receiver has confirmed these points.
@@ -71,16 +75,17 @@ impl Ledger {
         let mut guard = self.records();
         let records = &mut *guard;
         for key in keys {
-            let entry = records.seen.get_mut(key).filter(|entry| !entry.confirmed);
-            if let Some(entry) = entry {
+            if let Some(entry) = records.seen.get_mut(key)
+                && !entry.confirmed
+            {
                 entry.confirmed = true;
                 records.confirmed += 1;
             }
         }
     }
 
-    /// Clears the recorded points. If an old point arrives again, a comparison with newer points counts it in
-    /// `strangers`.
+    /// Clears the recorded points. If an old point arrives again, a comparison with newer points counts it as
+    /// unexpected.
     pub fn forget(&self) {
         let mut records = self.records();
         records.seen.clear();
@@ -119,14 +124,14 @@ impl Ledger {
 
     /// Whether any point of this metric arrived. Looks at all points, so it is for small tests.
     pub fn has_metric(&self, name: &str) -> bool {
-        self.records().seen.keys().any(|(seen, _)| seen == name)
+        self.records().seen.keys().any(|(metric, _)| metric == name)
     }
 
     /// Compares the received points with the sent range `numbers` of `points`. Takes the lock per point, because
     /// holding it longer would stall the receiver.
     pub fn compare(&self, points: &Points, numbers: Range<usize>) -> Comparison {
         let mut comparison = Comparison::default();
-        let mut found = 0;
+        let mut arrived_count = 0;
         for number in numbers {
             let point = points.point(number);
             let records = self.records();
@@ -134,13 +139,15 @@ impl Ledger {
                 comparison.missing.push(number);
                 continue;
             };
-            found += 1;
+
+            arrived_count += 1;
             comparison.duplicates += entry.times - 1;
             if entry.altered || entry.value != point.value {
                 comparison.altered.push(number);
             }
         }
-        comparison.strangers = self.distinct() - found;
+
+        comparison.strangers = self.distinct() - arrived_count;
         comparison
     }
 
@@ -160,10 +167,15 @@ impl Ledger {
 
 fn parse(line: &str) -> Option<(Key, &str)> {
     let mut fields = line.split_ascii_whitespace();
-    let (name, value, timestamp) = (fields.next()?, fields.next()?, fields.next()?);
-    let whole = fields.next().is_none() && value.parse::<f64>().is_ok();
-    let timestamp = timestamp.parse().ok()?;
-    whole.then(|| ((name.to_owned(), timestamp), value))
+    let name = fields.next()?;
+    let value = fields.next()?;
+    let timestamp = fields.next()?.parse().ok()?;
+
+    let has_extra_field = fields.next().is_some();
+    if has_extra_field || value.parse::<f64>().is_err() {
+        return None;
+    }
+    Some(((name.to_owned(), timestamp), value))
 }
 
 /// Splits a connection's bytes into lines and records them in a ledger.
@@ -175,15 +187,21 @@ pub(crate) struct Reader {
 }
 
 impl Reader {
+    /// Records the lines that `bytes` completes, and keeps the incomplete last line.
     pub(crate) fn take(&mut self, bytes: &[u8], ledger: &Ledger) {
         self.rest.extend_from_slice(bytes);
-        let Some(end) = self.rest.iter().rposition(|byte| *byte == b'\n') else {
+        let Some(last_newline) = self.rest.iter().rposition(|byte| *byte == b'\n') else {
             return;
         };
-        let after = self.rest.split_off(end + 1);
-        let lines = std::mem::replace(&mut self.rest, after);
+
+        let partial_line = self.rest.split_off(last_newline + 1);
+        let lines = std::mem::replace(&mut self.rest, partial_line);
         let lines = lines.strip_suffix(b"\n").unwrap_or(&lines);
-        self.keys.extend(lines.split(|byte| *byte == b'\n').filter_map(|line| ledger.enter(line)));
+        for line in lines.split(|byte| *byte == b'\n') {
+            if let Some(key) = ledger.enter(line) {
+                self.keys.push(key);
+            }
+        }
     }
 
     /// Records that the receiver has confirmed everything on this connection. Returns the number of lines.

@@ -30,19 +30,22 @@ pub struct Call {
 /// Returns a command prefix that traces a program's `calls` to `file`. The program keeps its process ID, and strace
 /// exits with it.
 pub fn wrapper(file: &Path, calls: &str) -> Vec<String> {
-    let (calls, file) = (format!("trace={calls}"), file.display().to_string());
+    let filter = format!("trace={calls}");
+    let file = file.display().to_string();
+
     // `-D` makes the tracer the child, `-y` shows the target of a descriptor, and `-xx` writes all strings in
     // hex.
-    let words = ["strace", "-D", "-f", "-y", "-xx", "-s", STRING_BYTES_MAX, "-e", &calls, "-o", &file];
+    let words = ["strace", "-D", "-f", "-y", "-xx", "-s", STRING_BYTES_MAX, "-e", &filter, "-o", &file];
     words.map(str::to_owned).to_vec()
 }
 
 /// Waits for the end of a trace, and reads it.
-pub fn read(file: &PathBuf, limit: Duration) -> Vec<Call> {
-    let trace = until(limit, "the end of the trace", || {
+pub fn read(file: &PathBuf, timeout: Duration) -> Vec<Call> {
+    let trace = until(timeout, "the end of the trace", || {
         let trace = std::fs::read_to_string(file).map_err(|error| error.to_string())?;
-        let last = trace.lines().next_back().unwrap_or_default().to_owned();
-        when(last.contains("+++"), last).map(|()| trace)
+        let last_line = trace.lines().next_back().unwrap_or_default().to_owned();
+        let has_exited = last_line.contains("+++");
+        when(has_exited, last_line).map(|()| trace)
     });
     parse(&trace)
 }
@@ -53,33 +56,37 @@ pub fn read(file: &PathBuf, limit: Duration) -> Vec<Call> {
 /// # Panics
 /// If a line is not from strace.
 pub fn parse(trace: &str) -> Vec<Call> {
-    let mut calls = Vec::new();
+    let mut calls: Vec<Call> = Vec::new();
     // For each thread, the call that has begun and not ended.
-    let mut open: HashMap<&str, usize> = HashMap::new();
-    for (number, line) in trace.lines().enumerate() {
-        let (thread, rest) = line.split_once(' ').unwrap_or_else(|| panic!("not of strace: {line}"));
-        let rest = rest.trim_start();
-        if rest.starts_with("+++") || rest.starts_with("---") {
+    let mut unfinished_calls: HashMap<&str, usize> = HashMap::new();
+
+    for (line_number, line) in trace.lines().enumerate() {
+        let (thread, event) = line.split_once(' ').unwrap_or_else(|| panic!("not of strace: {line}"));
+        let event = event.trim_start();
+        let is_exit_or_signal = event.starts_with("+++") || event.starts_with("---");
+        if is_exit_or_signal {
             continue;
         }
-        if let Some(resumed) = rest.strip_prefix("<... ") {
-            if let Some(begun) = open.remove(thread) {
-                end(&mut calls[begun], number, resumed);
+
+        if let Some(result) = event.strip_prefix("<... ") {
+            if let Some(index) = unfinished_calls.remove(thread) {
+                calls[index].ended = parse_exit(line_number, result);
             }
             continue;
         }
-        let (name, arguments) = rest.split_once('(').unwrap_or_else(|| panic!("not of strace: {line}"));
+
+        let (name, arguments) = event.split_once('(').unwrap_or_else(|| panic!("not of strace: {line}"));
         let mut call = Call {
             name: name.to_owned(),
-            target: target(arguments),
+            target: target(arguments).unwrap_or_default(),
             bytes: strings(arguments),
-            began: number,
+            began: line_number,
             ended: None,
         };
-        if rest.ends_with("<unfinished ...>") {
-            open.insert(thread, calls.len());
+        if event.ends_with("<unfinished ...>") {
+            unfinished_calls.insert(thread, calls.len());
         } else {
-            end(&mut call, number, arguments);
+            call.ended = parse_exit(line_number, arguments);
         }
         calls.push(call);
     }
@@ -88,17 +95,18 @@ pub fn parse(trace: &str) -> Vec<Call> {
 
 /// Parses a call's result, such as ` = 24`, ` = -1 ENOSPC (No space left on device)` or ` = ?`. Hex-escaped strings
 /// cannot match this pattern.
-fn end(call: &mut Call, line: usize, text: &str) {
-    let returned =
-        text.rsplit_once(" = ").map(|(_, returned)| returned.split(' ').next().unwrap_or_default());
-    call.ended = returned.and_then(|returned| returned.parse().ok()).map(|returned| (line, returned));
+fn parse_exit(line_number: usize, text: &str) -> Option<(usize, i64)> {
+    let (_, result) = text.rsplit_once(" = ")?;
+    let return_value = result.split(' ').next()?.parse().ok()?;
+    Some((line_number, return_value))
 }
 
 /// The target of the first descriptor in arguments like `12<\x2f\x74>, ...`.
-fn target(arguments: &str) -> String {
-    let within = |text: &str| Some(text.split_once('<')?.1.split_once('>')?.0.to_owned());
-    let first = arguments.split(',').next().unwrap_or_default();
-    String::from_utf8_lossy(&unescaped(&within(first).unwrap_or_default())).into_owned()
+fn target(arguments: &str) -> Option<String> {
+    let descriptor = arguments.split(',').next()?;
+    let (_, rest) = descriptor.split_once('<')?;
+    let (escaped_target, _) = rest.split_once('>')?;
+    Some(String::from_utf8_lossy(&unescaped(escaped_target)).into_owned())
 }
 
 /// The bytes of all strings between quotation marks.
@@ -110,13 +118,23 @@ fn strings(arguments: &str) -> Vec<u8> {
 fn unescaped(text: &str) -> Vec<u8> {
     let mut bytes = Vec::new();
     let mut rest = text.as_bytes();
-    while let Some((&first, after)) = rest.split_first() {
-        let hex = rest.strip_prefix(b"\\x").and_then(|rest| rest.get(..2));
-        let value = hex.and_then(|hex| u8::from_str_radix(std::str::from_utf8(hex).ok()?, 16).ok());
-        bytes.push(value.unwrap_or(first));
-        rest = if value.is_some() { &rest[4..] } else { after };
+    while let Some((&first, tail)) = rest.split_first() {
+        if let Some((byte, after_escape)) = split_hex_escape(rest) {
+            bytes.push(byte);
+            rest = after_escape;
+        } else {
+            bytes.push(first);
+            rest = tail;
+        }
     }
     bytes
+}
+
+/// If `text` starts with `\xHH`, returns that byte and the remaining text.
+fn split_hex_escape(text: &[u8]) -> Option<(u8, &[u8])> {
+    let (digits, rest) = text.strip_prefix(b"\\x")?.split_at_checked(2)?;
+    let byte = u8::from_str_radix(std::str::from_utf8(digits).ok()?, 16).ok()?;
+    Some((byte, rest))
 }
 
 #[cfg(test)]
@@ -139,6 +157,7 @@ mod tests {
 103 <... fsync resumed>) = ?
 103 +++ exited with 0 +++
 "#;
+
         assert_eq!(
             parse(trace),
             [

@@ -16,6 +16,8 @@ use crate::points::Points;
 
 const HEADER_BYTES: u64 = 16;
 const POINT_BYTES: u64 = 12;
+/// A point starts with its timestamp, which is followed by its value.
+const TIMESTAMP_BYTES: u64 = 4;
 
 /// The whisper directory of one carbon instance.
 #[derive(Debug)]
@@ -24,29 +26,33 @@ pub struct Whisper {
 }
 
 impl Whisper {
-    /// The files under `folder`, which may not exist yet.
-    pub fn at(folder: PathBuf) -> Self {
-        Self { folder }
+    /// The files under `dir`, which may not exist yet.
+    pub fn at(dir: PathBuf) -> Self {
+        Self { folder: dir }
     }
 
     /// The value at `timestamp`, in the finest archive. `None`: not written (yet).
     pub fn value(&self, name: &str, timestamp: i64) -> Option<f64> {
-        Archive::open(&self.file(name)).and_then(|archive| archive.value(timestamp)).ok().flatten()
+        let archive = Archive::open(&self.file(name)).ok()?;
+        archive.value(timestamp).ok().flatten()
     }
 
     /// The first timestamp and value written, or `None` if nothing has been written yet.
     pub fn first(&self, name: &str) -> Option<(i64, f64)> {
         let archive = Archive::open(&self.file(name)).ok()?;
         let timestamp = i64::from(read_u32(&archive.file, archive.offset).ok()?);
-        (timestamp > 0).then_some(timestamp).zip(archive.value(timestamp).ok().flatten())
+        let value = archive.value(timestamp).ok().flatten()?;
+
+        // An unwritten slot has the timestamp 0.
+        if timestamp > 0 { Some((timestamp, value)) } else { None }
     }
 
     /// The indexes of the points that are missing or have an incorrect value.
     pub fn missing(&self, points: &Points, numbers: Range<usize>) -> Vec<usize> {
         let is_missing = |number: &usize| {
             let point = points.point(*number);
-            let found = self.value(&point.name, point.timestamp);
-            found.map(|value| value.to_string()) != Some(point.value)
+            let stored_value = self.value(&point.name, point.timestamp);
+            stored_value.is_none_or(|value| value.to_string() != point.value)
         };
         numbers.filter(is_missing).collect()
     }
@@ -54,33 +60,35 @@ impl Whisper {
     /// The timestamps and values in each file's highest-resolution archive, keyed by relative path. Skips files that
     /// carbon is still creating.
     pub fn all(&self) -> BTreeMap<PathBuf, BTreeMap<u32, f64>> {
-        let (mut all, mut open) = (BTreeMap::new(), vec![PathBuf::new()]);
-        while let Some(path) = open.pop() {
-            let whole = self.folder.join(&path);
-            if let Ok(entries) = whole.read_dir() {
-                open.extend(entries.flatten().map(|entry| path.join(entry.file_name())));
-            } else if let Ok(points) = Archive::open(&whole).and_then(|archive| archive.all()) {
-                all.insert(path, points);
+        let mut points_by_file = BTreeMap::new();
+        let mut pending_paths = vec![PathBuf::new()];
+
+        while let Some(path) = pending_paths.pop() {
+            let full_path = self.folder.join(&path);
+            if let Ok(entries) = full_path.read_dir() {
+                pending_paths.extend(entries.flatten().map(|entry| path.join(entry.file_name())));
+            } else if let Ok(points) = Archive::open(&full_path).and_then(|archive| archive.all()) {
+                points_by_file.insert(path, points);
             }
         }
-        all
+        points_by_file
     }
 
-    /// Copies all files to `folder`.
+    /// Copies all files to `dir`.
     ///
     /// # Panics
     /// If they cannot be copied.
-    pub fn copy_to(&self, folder: &Path) {
-        copy(&self.folder, folder);
+    pub fn copy_to(&self, dir: &Path) {
+        copy(&self.folder, dir);
     }
 
-    /// Restores the backup that [`Whisper::copy_to`] wrote to `folder`. Carbon must be stopped.
+    /// Restores the backup that [`Whisper::copy_to`] wrote to `dir`. Carbon must be stopped.
     ///
     /// # Panics
     /// If they cannot be replaced.
-    pub fn restore(&self, folder: &Path) {
+    pub fn restore(&self, dir: &Path) {
         std::fs::remove_dir_all(&self.folder).expect("the files can be deleted");
-        copy(folder, &self.folder);
+        copy(dir, &self.folder);
     }
 
     /// The file of this metric.
@@ -101,47 +109,55 @@ struct Archive {
 impl Archive {
     fn open(path: &Path) -> io::Result<Self> {
         let file = File::open(path)?;
-        let [offset, seconds_per_point, points] =
-            [0, 4, 8].map(|field| read_u32(&file, HEADER_BYTES + field));
-        Ok(Self {
-            offset: offset?.into(),
-            seconds_per_point: seconds_per_point?.into(),
-            points: points?.into(),
-            file,
-        })
+        let offset = read_u32(&file, HEADER_BYTES)?.into();
+        let seconds_per_point = read_u32(&file, HEADER_BYTES + 4)?.into();
+        let points = read_u32(&file, HEADER_BYTES + 8)?.into();
+        Ok(Self { file, offset, seconds_per_point, points })
     }
 
     fn all(&self) -> io::Result<BTreeMap<u32, f64>> {
         let size = usize::try_from(self.points.unsigned_abs() * POINT_BYTES).map_err(io::Error::other)?;
         let mut bytes = vec![0; size];
         self.file.read_exact_at(&mut bytes, self.offset)?;
-        let point = |&[a, b, c, d, value @ ..]: &[u8; 12]| {
-            (u32::from_be_bytes([a, b, c, d]), f64::from_be_bytes(value))
-        };
-        Ok(bytes.as_chunks().0.iter().map(point).filter(|&(time, _)| time > 0).collect())
+
+        let mut points = BTreeMap::new();
+        let (slots, _): (&[[u8; 12]], _) = bytes.as_chunks();
+        for &[a, b, c, d, value @ ..] in slots {
+            let timestamp = u32::from_be_bytes([a, b, c, d]);
+            if timestamp > 0 {
+                points.insert(timestamp, f64::from_be_bytes(value));
+            }
+        }
+        Ok(points)
     }
 
     fn value(&self, timestamp: i64) -> io::Result<Option<f64>> {
-        let first = i64::from(read_u32(&self.file, self.offset)?);
+        let first_timestamp = i64::from(read_u32(&self.file, self.offset)?);
         let step = timestamp.div_euclid(self.seconds_per_point);
-        let slot = (step - first / self.seconds_per_point).rem_euclid(self.points);
-        let at = self.offset + slot.unsigned_abs() * POINT_BYTES;
-        let written = i64::from(read_u32(&self.file, at)?) == step * self.seconds_per_point;
+        let slot = (step - first_timestamp / self.seconds_per_point).rem_euclid(self.points);
+        let slot_offset = self.offset + slot.unsigned_abs() * POINT_BYTES;
+
+        let stored_timestamp = i64::from(read_u32(&self.file, slot_offset)?);
         let mut value = [0; 8];
-        self.file.read_exact_at(&mut value, at + 4)?;
-        Ok(written.then(|| f64::from_be_bytes(value)))
+        self.file.read_exact_at(&mut value, slot_offset + TIMESTAMP_BYTES)?;
+
+        // The slot may be unwritten, or belong to another pass through the ring.
+        if stored_timestamp != step * self.seconds_per_point {
+            return Ok(None);
+        }
+        Ok(Some(f64::from_be_bytes(value)))
     }
 }
 
 /// Copies a directory's contents, preserving sparse files.
 fn copy(from: &Path, to: &Path) {
     std::fs::create_dir_all(to).expect("a folder can be made");
-    let copied = Command::new("cp").args(["-a", "--sparse=always"]).arg(from.join(".")).arg(to).status();
-    assert!(copied.expect("cp can be run").success(), "cp failed");
+    let status = Command::new("cp").args(["-a", "--sparse=always"]).arg(from.join(".")).arg(to).status();
+    assert!(status.expect("cp can be run").success(), "cp failed");
 }
 
-fn read_u32(file: &File, at: u64) -> io::Result<u32> {
+fn read_u32(file: &File, offset: u64) -> io::Result<u32> {
     let mut bytes = [0; 4];
-    file.read_exact_at(&mut bytes, at)?;
+    file.read_exact_at(&mut bytes, offset)?;
     Ok(u32::from_be_bytes(bytes))
 }

@@ -1,7 +1,7 @@
 //! Simulates power failures and write errors. A real file system runs on a loop device backed by the `disk_image`
 //! helper, so the kernel itself determines what an fsync makes durable.
 
-use std::io::{Read as _, Write as _};
+use std::io::{self, Read as _, Write as _};
 use std::net::Shutdown;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
@@ -65,19 +65,23 @@ impl Image {
     /// If this machine does not permit it. The message lists the requirements.
     pub fn of_zeros() -> Self {
         let scratch = marked_scratch();
-        let (file, socket) = (scratch.write("image", ""), scratch.path().join("socket"));
+        let file = scratch.write("image", "");
+        let socket = scratch.path().join("socket");
+
         let mut command = Process::command(helper("disk_image"));
         command.arg(&file).arg(IMAGE_BYTES.to_string()).arg(&socket);
         let mut server = Process::spawn("disk_image", &mut command, &scratch.path().join("log"));
+
         until(LIMIT, "the image of a disk", || {
-            let needs = "This test needs root and /dev/fuse";
+            let requirements = "This test needs root and /dev/fuse";
             assert!(
                 server.ended().is_none(),
-                "{}{needs}; `tests/run --without privileged` skips such tests",
+                "{}{requirements}; `tests/run --without privileged` skips such tests",
                 server.log()
             );
             UnixStream::connect(&socket)
         });
+
         Self { file, socket, _server: server, _scratch: scratch }
     }
 
@@ -87,23 +91,23 @@ impl Image {
     }
 
     /// Cuts the power now, unless it is off already.
-    pub fn cut_power(&self, forget: Forget, seed: u64) {
-        self.command(&format!("cut {} {seed}", forget as u8));
+    pub fn cut_power(&self, cache_loss: Forget, seed: u64) {
+        self.command(&format!("cut {} {seed}", cache_loss as u8));
     }
 
     /// Lets this many flushes succeed, and cuts the power during the next one.
-    pub fn cut_power_after(&self, flushes: u64, forget: Forget, seed: u64) {
-        self.command(&format!("cut {} {seed} {flushes}", forget as u8));
+    pub fn cut_power_after(&self, flushes: u64, cache_loss: Forget, seed: u64) {
+        self.command(&format!("cut {} {seed} {flushes}", cache_loss as u8));
     }
 
     /// Whether the power is on.
     pub fn has_power(&self) -> bool {
-        self.command("state").0
+        self.command("state").has_power
     }
 
     /// Fails the next `writes` matching writes, and every retry of the last one.
-    pub fn fail(&self, failing: Failing, writes: u64) {
-        let kind = match failing {
+    pub fn fail(&self, target: Failing, writes: u64) {
+        let kind = match target {
             Failing::Batches => "batches",
             Failing::DatabasePages => "pages",
         };
@@ -112,7 +116,7 @@ impl Image {
 
     /// The number of write failures injected since the last [`Image::fail`].
     pub fn failed_writes(&self) -> u64 {
-        self.command("state").1
+        self.command("state").failed_writes
     }
 
     /// Restores the power and clears all injected faults.
@@ -120,14 +124,10 @@ impl Image {
         self.command("mend");
     }
 
-    fn command(&self, command: &str) -> (bool, u64) {
-        let mut socket = UnixStream::connect(&self.socket).expect("disk_image runs");
-        let mut answer = String::new();
-        let sent = socket.write_all(command.as_bytes()).and_then(|()| socket.shutdown(Shutdown::Write));
-        sent.and_then(|()| socket.read_to_string(&mut answer)).expect("disk_image answers");
-        let state =
-            answer.split_once(' ').and_then(|(power, failed)| Some((power == "on", failed.parse().ok()?)));
-        state.unwrap_or_else(|| panic!("disk_image said: {answer}"))
+    fn command(&self, command: &str) -> DiskImageState {
+        let socket = UnixStream::connect(&self.socket).expect("disk_image runs");
+        let response = send_request(socket, command).expect("disk_image answers");
+        DiskImageState::parse(&response).unwrap_or_else(|| panic!("disk_image said: {response}"))
     }
 }
 
@@ -136,6 +136,29 @@ impl Drop for Image {
         // `tests/run` reports an image that stays mounted.
         Command::new("umount").args(["-l", path(&self.file)]).status().ok();
     }
+}
+
+/// The response of the `disk_image` helper to every command.
+struct DiskImageState {
+    has_power: bool,
+    failed_writes: u64,
+}
+
+impl DiskImageState {
+    fn parse(response: &str) -> Option<Self> {
+        let (power, failed_writes) = response.split_once(' ')?;
+        Some(Self { has_power: power == "on", failed_writes: failed_writes.parse().ok()? })
+    }
+}
+
+/// Sends `request`, half-closes the socket, and returns the response.
+fn send_request(mut socket: UnixStream, request: &str) -> io::Result<String> {
+    socket.write_all(request.as_bytes())?;
+    socket.shutdown(Shutdown::Write)?;
+
+    let mut response = String::new();
+    socket.read_to_string(&mut response)?;
+    Ok(response)
 }
 
 /// A mounted file system on an [`Image`]. It is unmounted when dropped.
@@ -153,7 +176,9 @@ impl FaultyDisk {
     /// # Panics
     /// If this machine does not permit it. The message lists the requirements.
     pub fn with(file_system: FileSystem) -> Self {
-        let (image, scratch) = (Image::of_zeros(), marked_scratch());
+        let image = Image::of_zeros();
+        let scratch = marked_scratch();
+
         let (program, options) = match file_system {
             // Small disks would get blocks of 1 KiB.
             FileSystem::Ext4 => ("mkfs.ext4", &["-q", "-b", "4096"][..]),
@@ -161,6 +186,7 @@ impl FaultyDisk {
             FileSystem::Btrfs => ("mkfs.btrfs", &["-q"][..]),
         };
         run_to_end(program, &[options, &[path(image.path())]].concat());
+
         let disk = Self { image, mount: scratch.path().join("mount"), _scratch: scratch };
         disk.mount();
         disk
@@ -179,9 +205,11 @@ impl FaultyDisk {
             let output = Command::new("umount").arg(&self.mount).output().expect("umount is there");
             when(output.status.success(), String::from_utf8_lossy(&output.stderr).into_owned())
         });
+
         // Other tests' mount namespaces hold copies of this mount. Removing the directory detaches those copies.
         std::fs::remove_dir(&self.mount).expect("the folder is empty");
         until(LIMIT, "a free loop device", || when(!self.has_loop_device(), "the image is in use"));
+
         self.image.restore();
         self.mount();
     }
@@ -192,10 +220,13 @@ impl FaultyDisk {
     }
 
     fn has_loop_device(&self) -> bool {
-        let devices = std::fs::read_dir("/sys/block").expect("/sys is mounted").flatten();
-        let mut files =
-            devices.flat_map(|device| std::fs::read_to_string(device.path().join("loop/backing_file")));
-        files.any(|file| Path::new(file.trim_end()) == self.image.path())
+        for device in std::fs::read_dir("/sys/block").expect("/sys is mounted").flatten() {
+            let backing_file = std::fs::read_to_string(device.path().join("loop/backing_file"));
+            if backing_file.is_ok_and(|file| Path::new(file.trim_end()) == self.image.path()) {
+                return true;
+            }
+        }
+        false
     }
 }
 

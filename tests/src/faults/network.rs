@@ -3,6 +3,7 @@
 
 use std::fs::File;
 use std::net::{Ipv4Addr, SocketAddr};
+use std::os::fd::AsFd as _;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
@@ -40,10 +41,10 @@ impl Network {
                 }
             }",
         );
-        let mut number = 0;
-        let hosts = names.map(|name| {
-            number += 1;
-            let host = Host { namespace: Namespace::new(name), number };
+
+        let hosts = std::array::from_fn(|index| {
+            let number = u8::try_from(index + 1).expect("a network has at most 255 hosts");
+            let host = Host { namespace: Namespace::new(names[index]), number };
             host.join(&router);
             host
         });
@@ -52,7 +53,8 @@ impl Network {
 
     /// Allows connections from `from` to `port` on `to`, including return traffic.
     pub fn allow(&self, from: &Host, to: &Host, port: u16) {
-        let (from, to) = (from.ip(), to.ip());
+        let from = from.ip();
+        let to = to.ip();
         self.router.nft(&format!(
             "add rule inet firewall forward ip saddr {from} ip daddr {to} tcp dport {port} accept"
         ));
@@ -67,7 +69,8 @@ impl Network {
 
     /// Silently drops all packets between two hosts, until [`Network::restore`].
     pub fn blackhole(&self, one: &Host, other: &Host) {
-        let (one, other) = (one.ip(), other.ip());
+        let one = one.ip();
+        let other = other.ip();
         self.router.nft(&format!(
             "table inet hole {{
                 chain forward {{
@@ -93,7 +96,7 @@ impl Network {
         self.router.nft("add rule inet firewall forward accept");
     }
 
-    /// Ends the black hole.
+    /// Undoes [`Network::blackhole`].
     pub fn restore(&self) {
         self.router.nft("delete table inet hole");
     }
@@ -129,17 +132,18 @@ impl Host {
     /// # Panics
     /// If `work` panics.
     pub fn inside<T: Send>(&self, work: impl FnOnce() -> T + Send) -> T {
-        let namespace = File::open(Path::new(NAMESPACES).join(&self.namespace.name));
-        let namespace = namespace.expect("a namespace that lives has its file");
-        let enter = move || {
-            let entered = move_into_link_name_space(
-                std::os::fd::AsFd::as_fd(&namespace),
-                Some(LinkNameSpaceType::Network),
-            );
-            entered.expect("root may enter a namespace");
-            work()
-        };
-        let result = std::thread::scope(|scope| scope.spawn(enter).join());
+        let path = Path::new(NAMESPACES).join(&self.namespace.name);
+        let namespace = File::open(path).expect("a namespace that lives has its file");
+
+        // Only the new thread enters the namespace, so the caller stays in its own.
+        let result = std::thread::scope(|scope| {
+            let thread = scope.spawn(move || {
+                move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Network))
+                    .expect("root may enter a namespace");
+                work()
+            });
+            thread.join()
+        });
         result.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
     }
 
@@ -172,16 +176,21 @@ impl Host {
 
     /// Connects this host to the router.
     fn join(&self, router: &Namespace) {
-        let (own, name) = (&self.namespace, format!("host{}", self.number));
-        let ip = ["link", "add", "eth0", "netns", &own.name, "type", "veth", "peer", "name", &name, "netns"];
-        run_to_end("ip", &[&ip[..], &[&router.name]].concat());
-        let [gateway, address] = [1, 2].map(|last| format!("10.77.{}.{last}", self.number));
-        router.run("ip", &["address", "add", &format!("{gateway}/24"), "dev", &name]);
-        router.run("ip", &["link", "set", &name, "up"]);
-        own.run("ip", &["address", "add", &format!("{address}/24"), "dev", "eth0"]);
-        own.run("ip", &["link", "set", "lo", "up"]);
-        own.run("ip", &["link", "set", "eth0", "up"]);
-        own.run("ip", &["route", "add", "default", "via", &gateway]);
+        let host = &self.namespace;
+        let interface = format!("host{}", self.number);
+        let add_link = ["link", "add", "eth0", "netns", &host.name, "type", "veth"];
+        let peer = ["peer", "name", &interface, "netns", &router.name];
+        run_to_end("ip", &[&add_link[..], &peer].concat());
+
+        let gateway = format!("10.77.{}.1", self.number);
+        router.run("ip", &["address", "add", &format!("{gateway}/24"), "dev", &interface]);
+        router.run("ip", &["link", "set", &interface, "up"]);
+
+        let address = self.ip();
+        host.run("ip", &["address", "add", &format!("{address}/24"), "dev", "eth0"]);
+        host.run("ip", &["link", "set", "lo", "up"]);
+        host.run("ip", &["link", "set", "eth0", "up"]);
+        host.run("ip", &["route", "add", "default", "via", &gateway]);
     }
 }
 
@@ -192,10 +201,10 @@ struct Namespace {
 }
 
 impl Namespace {
-    fn new(theme: &str) -> Self {
+    fn new(suffix: &str) -> Self {
         // The name contains the test run ID, so `tests/run` can delete namespaces left by killed tests.
         let run = std::env::var("PACKETBOAT_TEST_RUN").unwrap_or_default();
-        let name = format!("packetboat-{run}-{}-{theme}", std::process::id());
+        let name = format!("packetboat-{run}-{}-{suffix}", std::process::id());
         run_to_end("ip", &["netns", "add", &name]);
         Self { name }
     }
@@ -219,10 +228,11 @@ impl Drop for Namespace {
 fn run_to_end(program: &str, arguments: &[&str]) {
     let output = Command::new(program).args(arguments).stdin(Stdio::null()).output();
     let output = output.unwrap_or_else(|error| panic!("cannot run {program}: {error}"));
-    let said = String::from_utf8_lossy(&output.stderr);
+
+    let stderr = String::from_utf8_lossy(&output.stderr);
     assert!(
         output.status.success(),
-        "{program} {arguments:?}: {said}\nThis test makes network namespaces and a firewall, which needs root, iproute2 \
+        "{program} {arguments:?}: {stderr}\nThis test makes network namespaces and a firewall, which needs root, iproute2 \
          and nftables; `tests/run --without privileged` skips such tests"
     );
 }

@@ -36,8 +36,9 @@ pub struct Proxy {
 #[derive(Debug, Default)]
 struct Line {
     stopped: AtomicBool,
-    /// Whether the proxy should stop listening. `listens` is the actual state.
+    /// Whether the proxy should stop listening.
     absent: AtomicBool,
+    /// Whether the listener is actually open.
     listens: AtomicBool,
     refuses: AtomicBool,
     held: AtomicBool,
@@ -88,19 +89,21 @@ impl Proxy {
         Self::start(upstream, Line { ledger: Some(ledger), ..Line::default() })
     }
 
-    /// As [`Proxy::before`], for a STOMP upstream. `flight` records the batches in flight.
-    pub fn watching(upstream: SocketAddr, flight: Arc<Flight>) -> Self {
-        Self::start(upstream, Line { flight: Some(flight), ..Line::default() })
+    /// As [`Proxy::before`], for a STOMP upstream. `monitor` records the batches in flight.
+    pub fn watching(upstream: SocketAddr, monitor: Arc<Flight>) -> Self {
+        Self::start(upstream, Line { flight: Some(monitor), ..Line::default() })
     }
 
-    fn start(upstream: SocketAddr, line: Line) -> Self {
+    fn start(upstream: SocketAddr, state: Line) -> Self {
         let port = Arc::new(Port::free());
-        let line = Arc::new(line);
+        let state = Arc::new(state);
         let acceptor = std::thread::spawn({
-            let (port, line) = (Arc::clone(&port), Arc::clone(&line));
-            move || accept(&port, upstream, &line)
+            let port = Arc::clone(&port);
+            let state = Arc::clone(&state);
+            move || accept(&port, upstream, &state)
         });
-        let proxy = Self { port, line, acceptor: Some(acceptor) };
+
+        let proxy = Self { port, line: state, acceptor: Some(acceptor) };
         proxy.wait_until_it_listens(true);
         proxy
     }
@@ -125,7 +128,7 @@ impl Proxy {
         self.line.light(direction, bytes, Line::cut);
     }
 
-    /// Whether it is cut. After [`Proxy::cut_after`], whether that has happened yet.
+    /// Whether it is disconnected. After [`Proxy::cut_after`], whether that has happened yet.
     pub fn is_cut(&self) -> bool {
         self.line.refuses.load(Ordering::SeqCst)
     }
@@ -145,7 +148,7 @@ impl Proxy {
         self.line.light(direction, bytes, Line::hold);
     }
 
-    /// Whether it is held. After [`Proxy::hold_after`], whether that has happened yet.
+    /// Whether it is stalled. After [`Proxy::hold_after`], whether that has happened yet.
     pub fn is_held(&self) -> bool {
         self.line.is_held()
     }
@@ -160,17 +163,20 @@ impl Proxy {
     pub fn leave(&self) {
         self.line.absent.store(true, Ordering::SeqCst);
         self.wait_until_it_listens(false);
+
         let relays = self.line.relays().clone();
         self.line.end_all(Relay::reset);
         until(LEAVE_LIMIT, "the end of all connections", || {
-            let standing = relays.iter().filter(|relay| relay.strong_count() > 0).count();
-            when(standing == 0, standing)
+            let open_connections = relays.iter().filter(|relay| relay.strong_count() > 0).count();
+            when(open_connections == 0, open_connections)
         });
     }
 
-    fn wait_until_it_listens(&self, listens: bool) {
-        let what = format!("the proxy to listen: {listens}");
-        until(LISTEN_LIMIT, &what, || when(self.line.listens.load(Ordering::SeqCst) == listens, "not yet"));
+    fn wait_until_it_listens(&self, should_listen: bool) {
+        let description = format!("the proxy to listen: {should_listen}");
+        until(LISTEN_LIMIT, &description, || {
+            when(self.line.listens.load(Ordering::SeqCst) == should_listen, "not yet")
+        });
     }
 
     /// Resets the existing connections, and accepts new ones as before.
@@ -186,11 +192,12 @@ impl Proxy {
 
     /// Undoes [`Proxy::cut`], [`Proxy::hold`], [`Proxy::refuse`] and [`Proxy::leave`].
     pub fn restore(&self) {
-        let mut fuse = self.line.fuse();
-        *fuse = None;
+        let mut trigger = self.line.fuse();
+        *trigger = None;
         self.line.refuses.store(false, Ordering::SeqCst);
         self.line.held.store(false, Ordering::SeqCst);
-        drop(fuse);
+        drop(trigger);
+
         self.line.absent.store(false, Ordering::SeqCst);
         self.wait_until_it_listens(true);
     }
@@ -222,20 +229,24 @@ impl Proxy {
 
     /// Lines that went to the upstream and that it has not confirmed. Only a [`Proxy::counting`] counts them.
     pub fn unconfirmed_lines(&self) -> u64 {
-        let standing: u64 =
+        let on_open_connections: u64 =
             self.line.relays().iter().filter_map(Weak::upgrade).map(|relay| relay.unconfirmed_lines()).sum();
-        self.line.lost_lines.load(Ordering::SeqCst) + standing
+        self.line.lost_lines.load(Ordering::SeqCst) + on_open_connections
     }
 
     /// Lines confirmed by the upstream within the last [`WORD_LIMIT`], which the sender may not yet have acknowledged
     /// to its own source. Requires [`Proxy::counting`].
     pub fn just_confirmed_lines(&self) -> u64 {
         let now = Instant::now();
-        let is_new = |(at, _): &&(Instant, u64)| *at + WORD_LIMIT >= now;
-        self.line.confirmed().iter().filter(is_new).map(|(_, lines)| lines).sum()
+        self.line
+            .confirmed()
+            .iter()
+            .filter(|(confirmed_at, _)| *confirmed_at + WORD_LIMIT >= now)
+            .map(|(_, lines)| lines)
+            .sum()
     }
 
-    /// Connections accepted since the start. Refused ones do not count.
+    /// Connections accepted since the start. Rejected connections do not count.
     pub fn accepted(&self) -> u64 {
         self.line.accepted.load(Ordering::SeqCst)
     }
@@ -262,8 +273,8 @@ impl Line {
         self.fuse.lock().expect("no code panics while it holds the fuse")
     }
 
-    fn light(&self, direction: Direction, bytes_left: u64, then: fn(&Self)) {
-        *self.fuse() = Some(Fuse { direction, bytes_left, then });
+    fn light(&self, direction: Direction, bytes_left: u64, action: fn(&Self)) {
+        *self.fuse() = Some(Fuse { direction, bytes_left, then: action });
     }
 
     fn bytes(&self, direction: Direction) -> &AtomicU64 {
@@ -286,19 +297,23 @@ impl Line {
     }
 
     fn bytes_per_second_max(&self) -> Option<u64> {
-        Some(self.bytes_per_second_max.load(Ordering::SeqCst)).filter(|&limit| limit > 0)
+        match self.bytes_per_second_max.load(Ordering::SeqCst) {
+            0 => None,
+            limit => Some(limit),
+        }
     }
 
     /// Reserves bandwidth for `bytes`, and returns when their transmission completes.
     fn leaves_at(&self, direction: Direction, bytes: usize) -> Instant {
         let now = Instant::now();
         let Some(limit) = self.bytes_per_second_max() else { return now };
-        let mut free_at = self.free_at.lock().expect("no code panics while it holds the times");
-        let free_at = &mut free_at[direction as usize];
-        let leaves_at =
-            free_at.map_or(now, |at| at.max(now)) + Duration::from_secs_f64(bytes as f64 / limit as f64);
-        *free_at = Some(leaves_at);
-        leaves_at
+
+        let mut per_direction = self.free_at.lock().expect("no code panics while it holds the times");
+        let busy_until = &mut per_direction[direction as usize];
+        let start = busy_until.map_or(now, |time| time.max(now));
+        let end = start + Duration::from_secs_f64(bytes as f64 / limit as f64);
+        *busy_until = Some(end);
+        end
     }
 
     fn is_held(&self) -> bool {
@@ -315,50 +330,62 @@ impl Line {
     }
 
     fn end_all(&self, end: fn(&Relay)) {
-        self.relays().drain(..).filter_map(|relay| relay.upgrade()).for_each(|relay| end(&relay));
+        for relay in self.relays().drain(..) {
+            if let Some(relay) = relay.upgrade() {
+                end(&relay);
+            }
+        }
     }
 
-    /// Returns how many of the `wanted` bytes may pass before the fuse triggers, and deducts them from its budget.
-    fn allow(&self, direction: Direction, wanted: usize) -> usize {
-        let mut fuse = self.fuse();
-        let Some(fuse) = fuse.as_mut().filter(|fuse| fuse.direction == direction) else { return wanted };
-        let allowed = wanted.min(usize::try_from(fuse.bytes_left).unwrap_or(usize::MAX));
-        fuse.bytes_left -= allowed as u64;
-        allowed
+    /// Returns how many of the requested bytes may pass before the trigger fires, and deducts them from its budget.
+    fn allow(&self, direction: Direction, requested_bytes: usize) -> usize {
+        let mut guard = self.fuse();
+        let trigger = match guard.as_mut() {
+            Some(trigger) if trigger.direction == direction => trigger,
+            _ => return requested_bytes,
+        };
+
+        let allowed_bytes = requested_bytes.min(usize::try_from(trigger.bytes_left).unwrap_or(usize::MAX));
+        trigger.bytes_left -= allowed_bytes as u64;
+        allowed_bytes
     }
 
     /// Gives back bytes that were allowed but not written.
     fn give_back(&self, direction: Direction, bytes: usize) {
-        if let Some(fuse) = self.fuse().as_mut().filter(|fuse| fuse.direction == direction) {
-            fuse.bytes_left += bytes as u64;
+        if let Some(trigger) = self.fuse().as_mut()
+            && trigger.direction == direction
+        {
+            trigger.bytes_left += bytes as u64;
         }
     }
 
-    /// Runs the action of the fuse, if no bytes are left. The fuse stays in place until [`Proxy::restore`], so
+    /// Runs the trigger's action, if no bytes are left. The trigger stays in place until [`Proxy::restore`], so
     /// that no byte passes on a connection that was opened in between.
     fn blow(&self) {
-        let fuse = self.fuse();
-        if let Some(Fuse { bytes_left: 0, then, .. }) = *fuse {
-            then(self);
+        let trigger = self.fuse();
+        if let Some(Fuse { bytes_left: 0, then: action, .. }) = *trigger {
+            action(self);
         }
     }
 }
 
-fn accept(port: &Port, upstream: SocketAddr, line: &Arc<Line>) {
+fn accept(port: &Port, upstream: SocketAddr, state: &Arc<Line>) {
     let mut listener = None;
-    while !line.stopped.load(Ordering::SeqCst) {
-        if line.absent.load(Ordering::SeqCst) {
+    while !state.stopped.load(Ordering::SeqCst) {
+        if state.absent.load(Ordering::SeqCst) {
             listener = None;
         } else if listener.is_none() {
             listener = Some(listen(port));
         }
-        line.listens.store(listener.is_some(), Ordering::SeqCst);
-        match listener.as_ref().map(TcpListener::accept) {
-            Some(Ok((client, _))) => {
-                // A client that cannot be served is reset. The client sees that, and so does the test.
-                serve(client, upstream, line).ok();
-            }
-            Some(Err(_)) | None => std::thread::sleep(ACCEPT_POLL),
+        state.listens.store(listener.is_some(), Ordering::SeqCst);
+
+        if let Some(listener) = &listener
+            && let Ok((client, _)) = listener.accept()
+        {
+            // A client that cannot be served is reset. The client sees that, and so does the test.
+            serve(client, upstream, state).ok();
+        } else {
+            std::thread::sleep(ACCEPT_POLL);
         }
     }
 }
@@ -369,18 +396,20 @@ fn listen(port: &Port) -> TcpListener {
     listener
 }
 
-fn serve(client: TcpStream, upstream: SocketAddr, line: &Arc<Line>) -> io::Result<()> {
+fn serve(client: TcpStream, upstream: SocketAddr, state: &Arc<Line>) -> io::Result<()> {
     relay::reset_on_close(&client)?;
-    if line.refuses.load(Ordering::SeqCst) {
+    if state.refuses.load(Ordering::SeqCst) {
         return Ok(());
     }
+
     let upstream = TcpStream::connect_timeout(&upstream, DIAL_LIMIT)?;
-    line.accepted.fetch_add(1, Ordering::SeqCst);
-    let relay = Relay::start(client, upstream, line)?;
-    line.relays().push(relay);
-    // A cut may have happened between the check above and the push.
-    if line.refuses.load(Ordering::SeqCst) {
-        line.end_all(Relay::reset);
+    state.accepted.fetch_add(1, Ordering::SeqCst);
+    let relay = Relay::start(client, upstream, state)?;
+    state.relays().push(relay);
+
+    // A disconnect may have happened between the check above and the push.
+    if state.refuses.load(Ordering::SeqCst) {
+        state.end_all(Relay::reset);
     }
     Ok(())
 }

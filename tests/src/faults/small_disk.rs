@@ -26,12 +26,15 @@ impl Disk {
     /// If this machine does not permit it. The message lists the requirements.
     pub fn of_mib(mib: u64) -> Self {
         let scratch = marked_scratch();
-        let [mount, image] = ["mount", "image"].map(|name| scratch.path().join(name));
+        let mount = scratch.path().join("mount");
         std::fs::create_dir(&mount).expect("a folder can be made in the temporary folder");
+
+        let image = scratch.path().join("image");
         let file = File::create(&image).expect("a file can be made in the temporary folder");
         file.set_len(mib * MIB).expect("a sparse file can be made");
         // `-m 0` reserves no blocks for root, because the tests run as root.
         run_to_end("mkfs.ext4", &["-q", "-m", "0", "-b", &BLOCK.to_string(), path(&image)]);
+
         let disk = Self { filler: mount.join("filler"), mount, _scratch: scratch };
         run_to_end("mount", &["-o", "loop", path(&image), path(&disk.mount)]);
         disk
@@ -46,16 +49,19 @@ impl Disk {
     pub fn fill(&self) {
         let filler = File::options().create(true).append(true).open(&self.filler);
         let mut filler = filler.expect("the filler can be opened");
+
         // Write progressively smaller chunks, down to one block. Syncing every chunk would take minutes on a slow disk
         // if an agent released its reserve in the meantime.
-        for piece in [1024 * 1024, 64 * 1024, 4096, BLOCK].map(|bytes| vec![0; bytes]) {
-            let full = loop {
-                match filler.write_all(&piece) {
-                    Ok(()) => {}
-                    Err(error) => break filler.sync_all().err().unwrap_or(error),
+        for chunk_bytes in [1024 * 1024, 64 * 1024, 4096, BLOCK] {
+            let chunk = vec![0; chunk_bytes];
+            let write_error = loop {
+                if let Err(error) = filler.write_all(&chunk) {
+                    break error;
                 }
             };
-            assert_eq!(full.kind(), ErrorKind::StorageFull, "the disk cannot be filled: {full}");
+
+            let error = filler.sync_all().err().unwrap_or(write_error);
+            assert_eq!(error.kind(), ErrorKind::StorageFull, "the disk cannot be filled: {error}");
         }
     }
 
@@ -70,15 +76,15 @@ impl Disk {
     /// Frees `bytes` of the space that [`Disk::fill`] took.
     pub fn free(&self, bytes: u64) {
         let filler = File::options().write(true).open(&self.filler).expect("the disk was filled");
-        let left = filler.metadata().expect("the filler has a length").len() - bytes;
-        filler.set_len(left).and_then(|()| filler.sync_all()).expect("the filler can be cut");
+        let new_length = filler.metadata().expect("the filler has a length").len() - bytes;
+        filler.set_len(new_length).and_then(|()| filler.sync_all()).expect("the filler can be cut");
     }
 
     /// Creates empty files until the disk has no inode left.
     pub fn use_up_inodes(&self) {
-        let create = |number| File::create(self.mount.join(format!("inode-{number}"))).err();
-        let full = (0..u32::MAX).find_map(create).expect("a small disk has few inodes");
-        assert_eq!(full.kind(), ErrorKind::StorageFull, "the inodes cannot be used up: {full}");
+        let try_create = |number| File::create(self.mount.join(format!("inode-{number}"))).err();
+        let error = (0..u32::MAX).find_map(try_create).expect("a small disk has few inodes");
+        assert_eq!(error.kind(), ErrorKind::StorageFull, "the inodes cannot be used up: {error}");
     }
 
     /// The free space in bytes.
@@ -117,10 +123,11 @@ pub(crate) fn marked_scratch() -> Scratch {
 pub(crate) fn run_to_end(program: &str, arguments: &[&str]) {
     let output = Command::new(program).args(arguments).output();
     let output = output.unwrap_or_else(|error| panic!("cannot run {program}: {error}"));
-    let said = String::from_utf8_lossy(&output.stderr);
+
+    let stderr = String::from_utf8_lossy(&output.stderr);
     assert!(
         output.status.success(),
-        "{program} {arguments:?}: {said}\nThis test mounts a small disk, which needs root and loop devices; \
+        "{program} {arguments:?}: {stderr}\nThis test mounts a small disk, which needs root and loop devices; \
          `tests/run --without privileged` skips such tests"
     );
 }

@@ -40,6 +40,14 @@ struct Failure {
     last_offset: Option<usize>,
 }
 
+impl Failure {
+    /// Whether a write of `data` at `offset` must fail.
+    fn applies_to(&self, offset: usize, data: &[u8]) -> bool {
+        let is_retry = self.last_offset == Some(offset);
+        is_retry || (self.writes > 0 && data.chunks(BLOCK_BYTES).any(self.hits))
+    }
+}
+
 impl Blocks {
     /// Executes a command. Returns the power state (`on` or `off`) and the number of injected write failures.
     ///
@@ -55,45 +63,60 @@ impl Blocks {
         match command.split(' ').collect::<Vec<_>>()[..] {
             ["cut", percent, seed] => self.cut_power(percent.parse()?, seed.parse()?),
             ["cut", percent, seed, flushes] => {
-                let (flushes, forgotten_percent) = (flushes.parse()?, percent.parse()?);
-                self.cut = Some(Cut { flushes, forgotten_percent, seed: seed.parse()? });
+                self.cut = Some(Cut {
+                    flushes: flushes.parse()?,
+                    forgotten_percent: percent.parse()?,
+                    seed: seed.parse()?,
+                });
             }
             ["fail", kind @ ("batches" | "pages"), writes] => {
-                let hits = if kind == "batches" { has_batch } else { is_page_with_batch };
-                (self.failure, self.failed_writes) =
-                    (Some(Failure { hits, writes: writes.parse()?, last_offset: None }), 0);
+                let matches_block = if kind == "batches" { has_batch } else { is_page_with_batch };
+                self.failure =
+                    Some(Failure { hits: matches_block, writes: writes.parse()?, last_offset: None });
+                self.failed_writes = 0;
             }
-            ["mend"] => (self.is_off, self.cut, self.failure) = (false, None, None),
+            ["mend"] => {
+                self.is_off = false;
+                self.cut = None;
+                self.failure = None;
+            }
             ["state"] => {}
             _ => bail!("no such command"),
         }
-        Ok(format!("{} {}", if self.is_off { "off" } else { "on" }, self.failed_writes))
+
+        let power = if self.is_off { "off" } else { "on" };
+        Ok(format!("{power} {}", self.failed_writes))
     }
 
     pub(crate) fn read(&self, offset: usize, bytes: usize) -> Result<Vec<u8>, Errno> {
         self.has_power()?;
-        let mut read = Vec::with_capacity(bytes);
-        pieces(offset, bytes).for_each(|(number, part)| read.extend_from_slice(&self.block(number)[part]));
-        Ok(read)
+
+        let mut data = Vec::with_capacity(bytes);
+        for (number, range) in pieces(offset, bytes) {
+            data.extend_from_slice(&self.block(number)[range]);
+        }
+        Ok(data)
     }
 
     /// A write that fails changes nothing.
     pub(crate) fn write(&mut self, offset: usize, mut data: &[u8]) -> Result<(), Errno> {
         self.has_power()?;
+
         if let Some(failure) = &mut self.failure
-            && (failure.last_offset == Some(offset)
-                || failure.writes > 0 && data.chunks(BLOCK_BYTES).any(failure.hits))
+            && failure.applies_to(offset, data)
         {
-            (failure.writes, failure.last_offset) = (failure.writes.saturating_sub(1), Some(offset));
+            failure.writes = failure.writes.saturating_sub(1);
+            failure.last_offset = Some(offset);
             self.failed_writes += 1;
             return Err(Errno::IO);
         }
-        for (number, part) in pieces(offset, data.len()) {
-            let (piece, rest) = data.split_at(part.len());
+
+        for (number, range) in pieces(offset, data.len()) {
+            let (chunk, rest) = data.split_at(range.len());
             // Skip unchanged data, so that the many zeros written by mkfs use no memory.
-            if self.block(number)[part.clone()] != *piece {
+            if self.block(number)[range.clone()] != *chunk {
                 let mut block = self.block(number).to_vec();
-                block[part].copy_from_slice(piece);
+                block[range].copy_from_slice(chunk);
                 self.cached.insert(number, block);
             }
             data = rest;
@@ -102,24 +125,30 @@ impl Blocks {
     }
 
     pub(crate) fn flush(&mut self) -> Result<(), Errno> {
-        match &mut self.cut {
-            Some(Cut { flushes: 0, forgotten_percent, seed }) => {
-                let (forgotten_percent, seed) = (*forgotten_percent, *seed);
-                self.cut_power(forgotten_percent, seed);
+        match self.cut {
+            Some(Cut { flushes: 0, forgotten_percent: loss_percent, seed }) => {
+                self.cut_power(loss_percent, seed)
             }
-            Some(cut) => cut.flushes -= 1,
+            Some(ref mut cut) => cut.flushes -= 1,
             None => {}
         }
+
         self.has_power()?;
         self.durable.extend(std::mem::take(&mut self.cached));
         Ok(())
     }
 
-    fn cut_power(&mut self, forgotten_percent: u8, seed: u64) {
+    fn cut_power(&mut self, loss_percent: u8, seed: u64) {
         let mut random = fastrand::Rng::with_seed(seed);
-        let cached = std::mem::take(&mut self.cached).into_iter();
-        self.durable.extend(cached.filter(|_| random.u8(..100) >= forgotten_percent));
-        (self.is_off, self.cut) = (true, None);
+        for (number, block) in std::mem::take(&mut self.cached) {
+            let is_lost = random.u8(..100) < loss_percent;
+            if !is_lost {
+                self.durable.insert(number, block);
+            }
+        }
+
+        self.is_off = true;
+        self.cut = None;
     }
 
     fn has_power(&self) -> Result<(), Errno> {
@@ -127,8 +156,8 @@ impl Blocks {
     }
 
     fn block(&self, number: usize) -> &[u8] {
-        let written = self.cached.get(&number).or_else(|| self.durable.get(&number));
-        written.map_or(&[0; BLOCK_BYTES], Vec::as_slice)
+        let block = self.cached.get(&number).or_else(|| self.durable.get(&number));
+        block.map_or(&[0; BLOCK_BYTES], Vec::as_slice)
     }
 }
 

@@ -23,6 +23,10 @@ const WITHOUT_ANSWER: [u32; 3] = [2, 36, 42];
 
 /// The length of `fuse_in_header`, and also of `fuse_write_in`.
 const HEAD_BYTES: usize = 40;
+/// The length of `fuse_out_header`.
+const RESPONSE_HEADER_BYTES: usize = 16;
+/// The length of `fuse_statfs_out`.
+const STATFS_BYTES: usize = 80;
 const WRITE_BYTES_MAX: u32 = 128 * 1024;
 /// Without this OPEN flag, the page cache would retain blocks that the disk has lost.
 const DIRECT_IO: u32 = 1;
@@ -38,6 +42,7 @@ impl Mount {
     /// Mounts a file of this length over `file`.
     pub(crate) fn on(file: &str, bytes: usize) -> anyhow::Result<Self> {
         let kernel = File::options().read(true).write(true).open("/dev/fuse").context("/dev/fuse")?;
+
         let options = format!("fd=0,rootmode={REGULAR_FILE:o},user_id=0,group_id=0");
         let mut mount = Command::new("mount");
         mount.args([
@@ -50,7 +55,9 @@ impl Mount {
             "disk_image",
             file,
         ]);
-        ensure!(mount.stdin(kernel.try_clone()?).status()?.success(), "cannot mount {file}");
+        let status = mount.stdin(kernel.try_clone()?).status()?;
+        ensure!(status.success(), "cannot mount {file}");
+
         Ok(Self { kernel, bytes })
     }
 
@@ -59,25 +66,31 @@ impl Mount {
         let mut buffer = vec![0; 2 * WRITE_BYTES_MAX as usize];
         loop {
             let request = match self.kernel.read(&mut buffer) {
+                Ok(length) => &buffer[..length],
                 Err(error) if Errno::from_io_error(&error) == Some(Errno::NODEV) => return Ok(()),
-                read => &buffer[..read?],
+                Err(error) => return Err(error.into()),
             };
-            let (operation, id) = (u32::from_ne_bytes(field(request, 4)), field::<8>(request, 8));
-            if WITHOUT_ANSWER.contains(&operation) {
+
+            let opcode = u32::from_ne_bytes(field(request, 4));
+            let request_id = field::<8>(request, 8);
+            if WITHOUT_ANSWER.contains(&opcode) {
                 continue;
             }
-            let (error, body) = match self.answer(operation, &request[HEAD_BYTES..], &mut blocks.lock()) {
+
+            let (error, body) = match self.answer(opcode, &request[HEAD_BYTES..], &mut blocks.lock()) {
                 Ok(body) => (0, body),
                 Err(errno) => (-errno.raw_os_error(), Vec::new()),
             };
-            let length = u32::try_from(16 + body.len())?;
+
+            let length = u32::try_from(RESPONSE_HEADER_BYTES + body.len())?;
+            let response = [&length.to_ne_bytes()[..], &error.to_ne_bytes(), &request_id, &body].concat();
             // The kernel rejects responses to abandoned requests.
-            drop(self.kernel.write(&[&length.to_ne_bytes()[..], &error.to_ne_bytes(), &id, &body].concat()));
+            drop(self.kernel.write(&response));
         }
     }
 
-    fn answer(&self, operation: u32, body: &[u8], blocks: &mut Blocks) -> Result<Vec<u8>, Errno> {
-        match operation {
+    fn answer(&self, opcode: u32, body: &[u8], blocks: &mut Blocks) -> Result<Vec<u8>, Errno> {
+        match opcode {
             // Version 7.22, with no options.
             INIT => Ok(words(&[7, 22, 0, 0, 0, WRITE_BYTES_MAX])),
             GETATTR => Ok(self.attributes()),
@@ -88,10 +101,14 @@ impl Mount {
             }
             WRITE => {
                 let (offset, bytes) = self.range(body)?;
-                blocks.write(offset, &body[HEAD_BYTES..][..bytes as usize]).map(|()| words(&[bytes, 0]))
+                blocks.write(offset, &body[HEAD_BYTES..][..bytes as usize])?;
+                Ok(words(&[bytes, 0]))
             }
-            FSYNC => blocks.flush().map(|()| Vec::new()),
-            STATFS => Ok(vec![0; 80]),
+            FSYNC => {
+                blocks.flush()?;
+                Ok(Vec::new())
+            }
+            STATFS => Ok(vec![0; STATFS_BYTES]),
             RELEASE => Ok(Vec::new()),
             _ => Err(Errno::NOSYS),
         }
@@ -99,20 +116,25 @@ impl Mount {
 
     /// `fuse_attr_out`, with the inode's number, the length, the mode and the number of links.
     fn attributes(&self) -> Vec<u8> {
-        let long = [0, 0, 1, self.bytes as u64, 0, 0, 0, 0].map(u64::to_ne_bytes).concat();
-        [long, words(&[0, 0, 0, REGULAR_FILE, 1, 0, 0, 0, 0, 0])].concat()
+        let inode = 1;
+        let link_count = 1;
+
+        let u64_fields = [0, 0, inode, self.bytes as u64, 0, 0, 0, 0].map(u64::to_ne_bytes).concat();
+        let u32_fields = words(&[0, 0, 0, REGULAR_FILE, link_count, 0, 0, 0, 0, 0]);
+        [u64_fields, u32_fields].concat()
     }
 
     /// The offset and length of a READ or WRITE, clamped to the end of the file.
     fn range(&self, body: &[u8]) -> Result<(usize, u32), Errno> {
         let offset = usize::try_from(u64::from_ne_bytes(field(body, 8))).map_err(|_| Errno::INVAL)?;
-        let left = u32::try_from(self.bytes.saturating_sub(offset)).unwrap_or(u32::MAX);
-        Ok((offset, u32::from_ne_bytes(field(body, 16)).min(left)))
+        let requested_bytes = u32::from_ne_bytes(field(body, 16));
+        let remaining_bytes = u32::try_from(self.bytes.saturating_sub(offset)).unwrap_or(u32::MAX);
+        Ok((offset, requested_bytes.min(remaining_bytes)))
     }
 }
 
-fn field<const BYTES: usize>(bytes: &[u8], at: usize) -> [u8; BYTES] {
-    std::array::from_fn(|index| bytes[at + index])
+fn field<const BYTES: usize>(bytes: &[u8], offset: usize) -> [u8; BYTES] {
+    std::array::from_fn(|index| bytes[offset + index])
 }
 
 fn words(words: &[u32]) -> Vec<u8> {

@@ -23,20 +23,27 @@ fn main() -> anyhow::Result<()> {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     let [file, bytes, socket] = &arguments[..] else { bail!("usage: disk_image FILE BYTES SOCKET") };
     let bytes = bytes.parse().context("BYTES is a number")?;
+
     let blocks = Arc::new(Mutex::new(Blocks::default()));
     let mount = fuse::Mount::on(file, bytes)?;
-    let (commands, obeying) = (UnixListener::bind(socket)?, Arc::clone(&blocks));
-    std::thread::spawn(move || obey(&commands, &obeying));
+
+    let listener = UnixListener::bind(socket)?;
+    std::thread::spawn({
+        let blocks = Arc::clone(&blocks);
+        move || obey(&listener, &blocks)
+    });
+
     mount.serve(&blocks)
 }
 
-fn obey(commands: &UnixListener, blocks: &Mutex<Blocks>) -> anyhow::Result<()> {
+fn obey(listener: &UnixListener, blocks: &Mutex<Blocks>) -> anyhow::Result<()> {
     loop {
-        let (mut connection, _) = commands.accept()?;
+        let (mut connection, _) = listener.accept()?;
         let mut command = String::new();
         connection.read_to_string(&mut command)?;
-        let answer = blocks.lock().obey(&command).unwrap_or_else(|error| format!("{command}: {error}"));
+
+        let response = blocks.lock().obey(&command).unwrap_or_else(|error| format!("{command}: {error}"));
         // A client that was only probing the socket has already disconnected.
-        drop(connection.write_all(answer.as_bytes()));
+        drop(connection.write_all(response.as_bytes()));
     }
 }

@@ -18,6 +18,10 @@ const POLL: Duration = Duration::from_millis(5);
 const CHUNK_BYTES: usize = 16 * 1024;
 /// The maximum number of bytes in flight per direction.
 const QUEUE_BYTES_MAX: usize = 4 * 1024 * 1024;
+/// With a rate limit, the queue holds this much transmission time in addition to the delay.
+const THROTTLE_BUFFER: Duration = Duration::from_millis(50);
+/// The pause between writes while nothing more can be read.
+const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// A client and its upstream. Both sockets close once both threads have exited.
 #[derive(Debug)]
@@ -36,12 +40,14 @@ pub(super) fn reset_on_close(socket: &TcpStream) -> io::Result<()> {
     SockRef::from(socket).set_linger(Some(Duration::ZERO))
 }
 
-fn fin_on_close(socket: &TcpStream) -> io::Result<()> {
-    SockRef::from(socket).set_linger(None)
+/// Half-closes the socket, and undoes [`reset_on_close`].
+fn send_fin(socket: &TcpStream) -> io::Result<()> {
+    SockRef::from(socket).set_linger(None)?;
+    socket.shutdown(Shutdown::Write)
 }
 
 impl Relay {
-    pub(super) fn start(client: TcpStream, upstream: TcpStream, line: &Arc<Line>) -> io::Result<Weak<Self>> {
+    pub(super) fn start(client: TcpStream, upstream: TcpStream, proxy: &Arc<Line>) -> io::Result<Weak<Self>> {
         for socket in [&client, &upstream] {
             socket.set_nonblocking(false)?;
             socket.set_nodelay(true)?;
@@ -49,15 +55,17 @@ impl Relay {
             socket.set_write_timeout(Some(POLL))?;
             reset_on_close(socket)?;
         }
+
         let relay = Arc::new(Self {
             client,
             upstream,
-            line: Arc::clone(line),
+            line: Arc::clone(proxy),
             ended: AtomicBool::new(false),
             half_closed_by_client: AtomicBool::new(false),
             reader: Mutex::default(),
             session: Mutex::default(),
         });
+
         for direction in [Direction::Up, Direction::Down] {
             let relay = Arc::clone(&relay);
             std::thread::spawn(move || Pump::new(&relay, direction).run());
@@ -78,7 +86,7 @@ impl Relay {
     pub(super) fn close(&self) {
         for socket in [&self.client, &self.upstream] {
             // A socket that is gone needs no FIN.
-            fin_on_close(socket).and_then(|()| socket.shutdown(Shutdown::Write)).ok();
+            send_fin(socket).ok();
         }
         self.ended.store(true, Ordering::SeqCst);
     }
@@ -96,8 +104,8 @@ impl Relay {
 
     /// Its STOMP session, if the proxy records the batches in flight.
     fn watched(&self) -> Option<(MutexGuard<'_, Session>, &Flight)> {
-        let flight = self.line.flight.as_deref()?;
-        Some((self.session.lock().expect("no code panics while it reads"), flight))
+        let monitor = self.line.flight.as_deref()?;
+        Some((self.session.lock().expect("no code panics while it reads"), monitor))
     }
 
     /// The number of forwarded lines that are unconfirmed.
@@ -132,8 +140,8 @@ impl Drop for Relay {
             reader.end(ledger);
             self.line.lost_lines.fetch_add(reader.unconfirmed_lines(), Ordering::SeqCst);
         }
-        if let (Some(flight), Ok(session)) = (&self.line.flight, self.session.lock()) {
-            session.end(flight);
+        if let (Some(monitor), Ok(session)) = (&self.line.flight, self.session.lock()) {
+            session.end(monitor);
         }
     }
 }
@@ -145,6 +153,7 @@ struct Pump<'a> {
     from: &'a TcpStream,
     to: &'a TcpStream,
     passed: &'a AtomicU64,
+    /// Chunks that were read, each with the time at which it may be written.
     queue: VecDeque<(Instant, Vec<u8>)>,
     queued_bytes: usize,
     buffer: Vec<u8>,
@@ -157,15 +166,14 @@ impl<'a> Pump<'a> {
             Direction::Up => (&relay.client, &relay.upstream),
             Direction::Down => (&relay.upstream, &relay.client),
         };
-        let passed = relay.line.bytes(direction);
-        let queue = VecDeque::new();
+
         Self {
             relay,
             direction,
             from,
             to,
-            passed,
-            queue,
+            passed: relay.line.bytes(direction),
+            queue: VecDeque::new(),
             queued_bytes: 0,
             buffer: vec![0; CHUNK_BYTES],
             at_end: false,
@@ -179,18 +187,25 @@ impl<'a> Pump<'a> {
                 std::thread::sleep(POLL);
                 continue;
             }
-            let step = self.read().and_then(|()| self.write_what_is_due());
-            match step {
-                Ok(()) if self.at_end && self.queue.is_empty() => return self.pass_end_on(),
-                Ok(()) => {}
-                Err(_) => self.relay.reset(),
+
+            if self.transfer().is_err() {
+                self.relay.reset();
+            } else if self.at_end && self.queue.is_empty() {
+                self.pass_end_on();
+                return;
             }
         }
     }
 
+    /// Reads at most one chunk, and writes all chunks that are due.
+    fn transfer(&mut self) -> io::Result<()> {
+        self.read()?;
+        self.write_what_is_due()
+    }
+
     fn read(&mut self) -> io::Result<()> {
         if self.at_end || self.queued_bytes > self.queue_bytes_max() {
-            std::thread::sleep(Duration::from_millis(1));
+            std::thread::sleep(DRAIN_POLL_INTERVAL);
             return Ok(());
         }
 
@@ -198,12 +213,15 @@ impl<'a> Pump<'a> {
             Ok(0) => self.at_end = true,
             Ok(length) => {
                 let chunk = self.buffer[..length].to_vec();
-                if let (Some((mut session, _)), Direction::Down) = (self.relay.watched(), self.direction) {
+                if let Some((mut session, _)) = self.relay.watched()
+                    && self.direction == Direction::Down
+                {
                     session.came_down(&chunk);
                 }
+
                 self.queued_bytes += length;
-                let due = self.relay.line.leaves_at(self.direction, length) + self.relay.line.delay();
-                self.queue.push_back((due, chunk));
+                let due_at = self.relay.line.leaves_at(self.direction, length) + self.relay.line.delay();
+                self.queue.push_back((due_at, chunk));
             }
             Err(error) if is_timeout(&error) => {}
             Err(error) => return Err(error),
@@ -211,36 +229,41 @@ impl<'a> Pump<'a> {
         Ok(())
     }
 
-    /// The queue capacity in bytes. With a rate limit, this is the bandwidth-delay product plus a 50 ms buffer.
+    /// The queue capacity in bytes. With a rate limit, this is the bandwidth-delay product plus [`THROTTLE_BUFFER`].
     fn queue_bytes_max(&self) -> usize {
-        let limited = self.relay.line.bytes_per_second_max().map(|limit| {
-            let milliseconds = self.relay.line.delay().as_millis() + 50;
-            usize::try_from(u128::from(limit) * milliseconds / 1000).unwrap_or(usize::MAX)
-        });
-        limited.unwrap_or(QUEUE_BYTES_MAX)
+        let Some(bytes_per_second) = self.relay.line.bytes_per_second_max() else {
+            return QUEUE_BYTES_MAX;
+        };
+
+        let milliseconds = self.relay.line.delay().as_millis() + THROTTLE_BUFFER.as_millis();
+        usize::try_from(u128::from(bytes_per_second) * milliseconds / 1000).unwrap_or(usize::MAX)
     }
 
     fn write_what_is_due(&mut self) -> io::Result<()> {
-        while let Some((due, chunk)) = self.queue.front_mut() {
-            if *due > Instant::now() || self.relay.line.is_held() {
+        while let Some((due_at, chunk)) = self.queue.front_mut() {
+            if *due_at > Instant::now() || self.relay.line.is_held() {
                 return Ok(());
             }
-            let allowed = self.relay.line.allow(self.direction, chunk.len());
-            if allowed == 0 {
+
+            let allowed_bytes = self.relay.line.allow(self.direction, chunk.len());
+            if allowed_bytes == 0 {
                 self.relay.line.blow();
                 return Ok(());
             }
-            let written = write_as_far_as_possible(self.relay, self.direction, self.to, &chunk[..allowed])?;
-            self.relay.line.give_back(self.direction, allowed - written);
+
+            let written_bytes =
+                write_as_far_as_possible(self.relay, self.direction, self.to, &chunk[..allowed_bytes])?;
+            self.relay.line.give_back(self.direction, allowed_bytes - written_bytes);
             if self.direction == Direction::Up {
-                self.relay.passed_up(&chunk[..written]);
+                self.relay.passed_up(&chunk[..written_bytes]);
             }
-            self.passed.fetch_add(written as u64, Ordering::SeqCst);
-            self.queued_bytes -= written;
-            chunk.drain(..written);
+            self.passed.fetch_add(written_bytes as u64, Ordering::SeqCst);
+            self.queued_bytes -= written_bytes;
+
+            chunk.drain(..written_bytes);
             if chunk.is_empty() {
                 self.queue.pop_front();
-            } else if written == 0 {
+            } else if written_bytes == 0 {
                 return Ok(());
             }
         }
@@ -255,9 +278,9 @@ impl<'a> Pump<'a> {
         if self.relay.has_ended() {
             return;
         }
+
         // From here on, this side closes with a FIN.
-        let passed = fin_on_close(self.to).and_then(|()| self.to.shutdown(Shutdown::Write));
-        if passed.is_err() {
+        if send_fin(self.to).is_err() {
             self.relay.reset();
         }
     }
@@ -271,18 +294,20 @@ fn write_as_far_as_possible(
     bytes: &[u8],
 ) -> io::Result<usize> {
     // Hold the lock during the write, so that a response is never recorded before its request.
-    let mut watched = relay.watched();
-    let written = match to.write(bytes) {
-        Ok(written) => written,
+    let mut tracked_session = relay.watched();
+    let written_bytes = match to.write(bytes) {
+        Ok(written_bytes) => written_bytes,
         Err(error) if is_timeout(&error) => 0,
         Err(error) => return Err(error),
     };
-    match (&mut watched, direction) {
-        (Some((session, flight)), Direction::Up) => session.went_up(&bytes[..written], flight),
-        (Some((session, _)), Direction::Down) => session.went_down(&bytes[..written]),
-        (None, _) => {}
+
+    if let Some((session, monitor)) = &mut tracked_session {
+        match direction {
+            Direction::Up => session.went_up(&bytes[..written_bytes], monitor),
+            Direction::Down => session.went_down(&bytes[..written_bytes]),
+        }
     }
-    Ok(written)
+    Ok(written_bytes)
 }
 
 fn is_timeout(error: &io::Error) -> bool {

@@ -73,14 +73,19 @@ impl Reader {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).expect("a port can be bound");
         let address = listener.local_addr().expect("a bound listener has an address");
         let stopped = Arc::new(AtomicBool::new(false));
+
         std::thread::spawn({
             let stopped = Arc::clone(&stopped);
             move || {
-                for connection in listener.incoming().take_while(|_| !stopped.load(Ordering::SeqCst)) {
+                for connection in listener.incoming() {
+                    if stopped.load(Ordering::SeqCst) {
+                        return;
+                    }
                     std::thread::spawn(move || connection.and_then(read));
                 }
             }
         });
+
         Self { address, stopped }
     }
 }

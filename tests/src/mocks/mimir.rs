@@ -6,16 +6,20 @@
 //! defaults.
 
 use std::collections::BTreeMap;
-use std::io::{BufRead as _, BufReader, Read as _, Write as _};
+use std::io::{BufRead, BufReader, Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use forwarder::remote_write::{Item, Message, Version};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 
 use crate::ports::Port;
 use crate::servers::remote_write::Samples;
+
+const ACCEPTED: u16 = 202;
+const BAD_REQUEST: u16 = 400;
+const TOO_MANY_REQUESTS: u16 = 429;
 
 struct Series {
     labels: Vec<Label>,
@@ -49,29 +53,54 @@ struct Tenant {
     elected: BTreeMap<String, String>,
 }
 
-/// An HTTP status and a message that contains the error ID.
-type Refusal = (u16, String);
+/// The response to a request that was not stored completely.
+struct PushRejection {
+    status: u16,
+    /// The response body, which contains Mimir's error ID.
+    message: String,
+}
+
+impl PushRejection {
+    fn bad_request(message: String) -> Self {
+        Self { status: BAD_REQUEST, message }
+    }
+}
+
+/// The request headers that the mock interprets.
+struct PushHeaders {
+    content_length: usize,
+    /// `TENANT/`, or empty if the request names no tenant.
+    tenant_prefix: String,
+    version: Version,
+}
 
 impl Mimir {
-    /// Starts a mock with a limit of `series_max` active series.
-    pub fn start(series_max: usize) -> Self {
-        let (port, stopped) = (Port::free(), Arc::<AtomicBool>::default());
-        let tenant =
-            Arc::new(Mutex::new(Tenant { samples: BTreeMap::new(), series_max, elected: BTreeMap::new() }));
+    /// Starts a mock with a limit of `max_series` active series.
+    pub fn start(max_series: usize) -> Self {
+        let port = Port::free();
+        let stopped = Arc::<AtomicBool>::default();
+        let storage = Arc::new(Mutex::new(Tenant {
+            samples: BTreeMap::new(),
+            series_max: max_series,
+            elected: BTreeMap::new(),
+        }));
+
         let listener = port.listen();
         std::thread::spawn({
-            let (tenant, stopped) = (Arc::clone(&tenant), Arc::clone(&stopped));
+            let storage = Arc::clone(&storage);
+            let stopped = Arc::clone(&stopped);
             move || {
                 for connection in listener.incoming().flatten() {
                     if stopped.load(Ordering::Relaxed) {
                         return;
                     }
-                    let tenant = Arc::clone(&tenant);
-                    std::thread::spawn(move || serve(&connection, &tenant));
+                    let storage = Arc::clone(&storage);
+                    std::thread::spawn(move || serve(&connection, &storage));
                 }
             }
         });
-        Self { port, tenant, stopped }
+
+        Self { port, tenant: storage, stopped }
     }
 
     /// Where it listens.
@@ -81,130 +110,173 @@ impl Mimir {
 
     /// All samples that it has stored.
     pub fn samples(&self) -> Samples {
-        locked(&self.tenant).samples.clone()
+        self.tenant.lock().samples.clone()
     }
 
     /// Changes the active series limit.
-    pub fn set_series_max(&self, series_max: usize) {
-        locked(&self.tenant).series_max = series_max;
+    pub fn set_series_max(&self, max_series: usize) {
+        self.tenant.lock().series_max = max_series;
     }
 }
 
 impl Drop for Mimir {
     fn drop(&mut self) {
         self.stopped.store(true, Ordering::Relaxed);
+        // Wake the accept thread so that it exits.
         drop(TcpStream::connect(self.address()));
     }
 }
 
-fn locked(tenant: &Mutex<Tenant>) -> MutexGuard<'_, Tenant> {
-    tenant.lock()
-}
-
 /// Serves requests until the connection closes.
-fn serve(mut connection: &TcpStream, tenant: &Mutex<Tenant>) -> Option<()> {
+fn serve(mut connection: &TcpStream, storage: &Mutex<Tenant>) -> Option<()> {
     let mut reader = BufReader::new(connection);
     loop {
-        let (mut length, mut prefix, mut version) = (0, String::new(), Version::One);
-        loop {
-            let mut line = String::new();
-            reader.read_line(&mut line).ok().filter(|read| *read > 0)?;
-            let line = line.trim().to_ascii_lowercase();
-            if let Some(value) = line.strip_prefix("content-length:") {
-                length = value.trim().parse().ok()?;
-            }
-            if let Some(value) = line.strip_prefix("x-scope-orgid:") {
-                prefix = format!("{}/", value.trim());
-            }
-            if line.contains("io.prometheus.write.v2.request") {
-                version = Version::Two;
-            }
-            if line.is_empty() {
-                break;
-            }
-        }
-        let mut body = vec![0; length];
+        let headers = read_headers(&mut reader)?;
+        let mut body = vec![0; headers.content_length];
         reader.read_exact(&mut body).ok()?;
-        let request = decode(&body, version).map_err(|error| (400, error.to_string()));
-        let received: usize = request.iter().flatten().map(|series| series.samples.len()).sum();
-        let count = match version {
-            Version::One => String::new(),
-            Version::Two => format!("X-Prometheus-Remote-Write-Samples-Written: {received}\r\n"),
-        };
-        let answer = match request.and_then(|request| locked(tenant).push(&prefix, request)) {
-            Ok(()) => format!("HTTP/1.1 200 OK\r\n{count}Content-Length: 0\r\n\r\n"),
-            Err((status, text)) => {
-                let wish = if status == 429 { "Retry-After: 6\r\n" } else { "" };
-                format!(
-                    "HTTP/1.1 {status} X\r\n{wish}{count}Content-Length: {}\r\n\r\n{text}\n",
-                    text.len() + 1
-                )
+
+        let mut received_samples = 0;
+        let result = match decode(&body, headers.version) {
+            Ok(request) => {
+                received_samples = request.iter().map(|series| series.samples.len()).sum();
+                storage.lock().push(&headers.tenant_prefix, request)
             }
+            Err(error) => Err(PushRejection::bad_request(error.to_string())),
         };
-        connection.write_all(answer.as_bytes()).ok()?;
+
+        let response = format_response(result, headers.version, received_samples);
+        connection.write_all(response.as_bytes()).ok()?;
+    }
+}
+
+/// Reads a request up to its body. Returns `None` if the connection closes or the length is malformed.
+fn read_headers(reader: &mut impl BufRead) -> Option<PushHeaders> {
+    let mut headers = PushHeaders { content_length: 0, tenant_prefix: String::new(), version: Version::One };
+    loop {
+        let mut line = String::new();
+        if reader.read_line(&mut line).ok()? == 0 {
+            return None;
+        }
+
+        let line = line.trim().to_ascii_lowercase();
+        if line.is_empty() {
+            return Some(headers);
+        }
+
+        if let Some(value) = line.strip_prefix("content-length:") {
+            headers.content_length = value.trim().parse().ok()?;
+        }
+        if let Some(value) = line.strip_prefix("x-scope-orgid:") {
+            headers.tenant_prefix = format!("{}/", value.trim());
+        }
+        if line.contains("io.prometheus.write.v2.request") {
+            headers.version = Version::Two;
+        }
+    }
+}
+
+fn format_response(result: Result<(), PushRejection>, version: Version, received_samples: usize) -> String {
+    let count_header = match version {
+        Version::One => String::new(),
+        Version::Two => format!("X-Prometheus-Remote-Write-Samples-Written: {received_samples}\r\n"),
+    };
+
+    match result {
+        Ok(()) => format!("HTTP/1.1 200 OK\r\n{count_header}Content-Length: 0\r\n\r\n"),
+        Err(PushRejection { status, message }) => {
+            let retry_header = if status == TOO_MANY_REQUESTS { "Retry-After: 6\r\n" } else { "" };
+            format!(
+                "HTTP/1.1 {status} X\r\n{retry_header}{count_header}Content-Length: {}\r\n\r\n{message}\n",
+                message.len() + 1
+            )
+        }
     }
 }
 
 fn decode(body: &[u8], version: Version) -> Result<Vec<Series>, Box<dyn std::error::Error>> {
     let bytes = snap::raw::Decoder::new().decompress_vec(body)?;
-    let (mut message, mut all) = (Message::new(&bytes, version)?, Vec::new());
-    let text = |bytes| String::from_utf8_lossy(bytes).into_owned();
+    let mut message = Message::new(&bytes, version)?;
+
+    let mut request = Vec::new();
     while let Some(item) = message.next_item()? {
         let Item::Series(series) = item else { continue };
-        let labels =
-            series.labels.iter().map(|&(name, value)| Label { name: text(name), value: text(value) });
-        let samples = series
-            .points
-            .iter()
-            .filter_map(|it| Some(Sample { value: f64::from_bits(it.float?), time_ms: it.time_ms }));
-        all.push(Series { labels: labels.collect(), samples: samples.collect() });
+
+        let labels = series.labels.iter().map(|&(name, value)| Label {
+            name: String::from_utf8_lossy(name).into_owned(),
+            value: String::from_utf8_lossy(value).into_owned(),
+        });
+        let samples = series.points.iter().filter_map(|point| {
+            let value = f64::from_bits(point.float?);
+            Some(Sample { value, time_ms: point.time_ms })
+        });
+        request.push(Series { labels: labels.collect(), samples: samples.collect() });
     }
-    Ok(all)
+    Ok(request)
 }
 
 impl Tenant {
     /// `prefix` identifies the tenant, and is prepended to its series names.
-    fn push(&mut self, prefix: &str, request: Vec<Series>) -> Result<(), Refusal> {
-        let mut labels = request.iter().take(1).flat_map(|first| &first.labels);
-        if let Some(Label { value, .. }) = labels.find(|label| label.name == "__replica__")
-            && self.elected.entry(prefix.to_owned()).or_insert_with(|| value.clone()) != value
+    fn push(&mut self, prefix: &str, request: Vec<Series>) -> Result<(), PushRejection> {
+        if let Some(first_series) = request.first()
+            && let Some(replica) = label_value(&first_series.labels, "__replica__")
         {
-            return Err((202, "replicas did not match, rejecting sample".to_owned()));
+            let elected_replica = self.elected.entry(prefix.to_owned()).or_insert_with(|| replica.to_owned());
+            if elected_replica != replica {
+                let message = "replicas did not match, rejecting sample".to_owned();
+                return Err(PushRejection { status: ACCEPTED, message });
+            }
         }
-        let (total, mut first, mut new) = (request.len(), None, 0);
+
+        let total = request.len();
+        let mut first_error = None;
+        let mut over_limit = 0;
         for series in request {
             let name = format!("{prefix}{}", name(&series.labels));
-            if let Err(text) = validate(&series.labels) {
-                first.get_or_insert((400, text));
-            } else if !self.samples.contains_key(&name) && self.samples.len() >= self.series_max {
-                new += 1;
-            } else {
-                let stored = self.samples.entry(name.clone()).or_default();
-                for sample in series.samples {
-                    if let Err(text) = store(stored, sample, &name) {
-                        first.get_or_insert((400, text));
-                    }
+            if let Err(message) = validate(&series.labels) {
+                first_error.get_or_insert(message);
+                continue;
+            }
+
+            let is_new = !self.samples.contains_key(&name);
+            if is_new && self.samples.len() >= self.series_max {
+                over_limit += 1;
+                continue;
+            }
+
+            let stored_samples = self.samples.entry(name.clone()).or_default();
+            for sample in series.samples {
+                if let Err(message) = store(stored_samples, sample, &name) {
+                    first_error.get_or_insert(message);
                 }
             }
         }
-        if new > 0 {
-            let text = format!(
-                "the request has been rejected because the tenant exceeded the active series limit, set to {}. {new} series \
+
+        if over_limit > 0 {
+            let message = format!(
+                "the request has been rejected because the tenant exceeded the active series limit, set to {}. {over_limit} series \
                  were rejected from this request of a total of {total} (err-mimir-max-active-series). To adjust the related \
                  per-tenant limit, configure -distributor.max-active-series-per-user, or contact your service administrator.",
                 self.series_max
             );
-            return Err((429, text));
+            return Err(PushRejection { status: TOO_MANY_REQUESTS, message });
         }
-        first.map_or(Ok(()), Err)
+
+        match first_error {
+            Some(message) => Err(PushRejection::bad_request(message)),
+            None => Ok(()),
+        }
     }
 }
 
-/// `name;label=value`.
+fn label_value<'a>(labels: &'a [Label], name: &str) -> Option<&'a str> {
+    let label = labels.iter().find(|label| label.name == name)?;
+    Some(&label.value)
+}
+
+/// Formats a series as `name;label=value`.
 fn name(labels: &[Label]) -> String {
-    let is_name = |label: &&Label| label.name == "__name__";
-    let mut name = labels.iter().find(is_name).map(|label| label.value.clone()).unwrap_or_default();
-    for label in labels.iter().filter(|label| !is_name(label)) {
+    let mut name = label_value(labels, "__name__").unwrap_or_default().to_owned();
+    for label in labels.iter().filter(|label| label.name != "__name__") {
         name += &format!(";{}={}", label.name, label.value);
     }
     name
@@ -212,12 +284,13 @@ fn name(labels: &[Label]) -> String {
 
 /// The validation scheme `legacy`.
 fn validate(labels: &[Label]) -> Result<(), String> {
-    let fits = |char: char| char.is_ascii_alphanumeric() || char == '_' || char == ':';
-    let name = labels.iter().find(|label| label.name == "__name__").map_or("", |label| &*label.value);
+    let name = label_value(labels, "__name__").unwrap_or_default();
     if name.is_empty() {
         return Err("received series has no metric name (err-mimir-missing-metric-name)".to_owned());
     }
-    if !name.chars().all(fits) || name.starts_with(|char: char| char.is_ascii_digit()) {
+
+    let is_legal = |char: char| char.is_ascii_alphanumeric() || char == '_' || char == ':';
+    if !name.chars().all(is_legal) || name.starts_with(|char: char| char.is_ascii_digit()) {
         return Err(format!(
             "received a series with invalid metric name: '{name}' (err-mimir-metric-name-invalid)"
         ));
@@ -226,24 +299,25 @@ fn validate(labels: &[Label]) -> Result<(), String> {
 }
 
 /// Without an out-of-order window, an ingester accepts only samples newer than the latest sample in the series.
-fn store(stored: &mut BTreeMap<i64, f64>, sample: Sample, series: &str) -> Result<(), String> {
-    let refuse = |text: &str| {
+fn store(stored_samples: &mut BTreeMap<i64, f64>, sample: Sample, series: &str) -> Result<(), String> {
+    let reject = |text: &str| {
         Err(format!(
             "failed pushing to ingester ingester-1: user=anonymous: the sample has been rejected because another sample with \
              {text}. The affected sample has timestamp {} and is from series {series}",
             sample.time_ms
         ))
     };
-    match stored.last_key_value() {
-        Some((last_ms, _)) if *last_ms > sample.time_ms => refuse(
+
+    match stored_samples.last_key_value() {
+        Some((last_ms, _)) if *last_ms > sample.time_ms => reject(
             "a more recent timestamp has already been ingested and out-of-order samples are not allowed \
              (err-mimir-sample-out-of-order)",
         ),
-        Some((last_ms, last)) if *last_ms == sample.time_ms && *last != sample.value => refuse(
+        Some((last_ms, last)) if *last_ms == sample.time_ms && *last != sample.value => reject(
             "the same timestamp, but a different value, has already been ingested (err-mimir-sample-duplicate-timestamp)",
         ),
         _ => {
-            stored.insert(sample.time_ms, sample.value);
+            stored_samples.insert(sample.time_ms, sample.value);
             Ok(())
         }
     }

@@ -24,19 +24,24 @@ struct State {
 
 impl ServerError {
     pub(crate) fn on(listener: TcpListener) -> Self {
-        let (address, state) = (listener.local_addr().expect("it listens"), Arc::new(State::default()));
-        let shared = Arc::clone(&state);
+        let address = listener.local_addr().expect("it listens");
+        let state = Arc::new(State::default());
+
+        let acceptor_state = Arc::clone(&state);
         let acceptor = std::thread::spawn(move || {
             for stream in listener.incoming() {
-                if shared.stopped.load(Ordering::SeqCst) {
+                if acceptor_state.stopped.load(Ordering::SeqCst) {
                     return;
                 }
+
                 // Aborted requests are not counted.
-                if stream.is_ok_and(|stream| refuse(&stream).is_ok()) {
-                    shared.requests.fetch_add(1, Ordering::SeqCst);
+                let Ok(stream) = stream else { continue };
+                if refuse(&stream).is_ok() {
+                    acceptor_state.requests.fetch_add(1, Ordering::SeqCst);
                 }
             }
         });
+
         Self { address, state, acceptor: Some(acceptor) }
     }
 
@@ -59,7 +64,9 @@ impl Drop for ServerError {
 
 fn refuse(mut stream: &TcpStream) -> io::Result<()> {
     stream.set_read_timeout(Some(crate::servers::remote_write::HTTP_LIMIT))?;
-    let (mut reader, mut body_bytes) = (BufReader::new(stream), 0);
+    let mut reader = BufReader::new(stream);
+
+    let mut body_bytes = 0;
     loop {
         let mut line = String::new();
         reader.read_line(&mut line)?;
@@ -71,6 +78,7 @@ fn refuse(mut stream: &TcpStream) -> io::Result<()> {
             body_bytes = length.trim().parse().map_err(io::Error::other)?;
         }
     }
+
     io::copy(&mut reader.take(body_bytes), &mut io::sink())?;
     stream.write_all(ANSWER)
 }

@@ -17,7 +17,7 @@ const BEAT: Duration = Duration::from_secs(2);
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Answer {
     /// Responds to CONNECT with CONNECTED, and to other frames with the requested receipt. Only this variant and
-    /// `YesAndClose` record a SEND's lines in the ledger.
+    /// [`Answer::YesAndClose`] record a SEND's lines in the ledger.
     Yes,
     /// Responds like [`Answer::Yes`], then closes the connection.
     YesAndClose,
@@ -50,17 +50,18 @@ impl Upstream {
     pub fn new(script: impl Fn(&Frame) -> Answer + Send + Sync + 'static) -> Self {
         let port = Port::free();
         let listener = port.listen();
-        let shared = Arc::new(Shared {
+        let state = Arc::new(Shared {
             script: Mutex::new(Box::new(script)),
             dials: Mutex::default(),
             ledger: Ledger::default(),
             stopped: AtomicBool::new(false),
         });
+
         std::thread::spawn({
-            let shared = Arc::clone(&shared);
-            move || shared.accept(&listener)
+            let state = Arc::clone(&state);
+            move || state.accept(&listener)
         });
-        Self { port, shared }
+        Self { port, shared: state }
     }
 
     /// Starts an upstream that confirms everything.
@@ -90,8 +91,10 @@ impl Upstream {
 
     /// The time from the first connection to connection number `count` (one-based), or `None` if there were fewer.
     pub fn time_of_dials(&self, count: usize) -> Option<Duration> {
-        let dials = locked(&self.shared.dials);
-        Some(*dials.get(count.checked_sub(1)?)? - *dials.first()?)
+        let connect_times = locked(&self.shared.dials);
+        let first = *connect_times.first()?;
+        let last = *connect_times.get(count.checked_sub(1)?)?;
+        Some(last - first)
     }
 }
 
@@ -111,16 +114,18 @@ impl Shared {
             }
             let Ok(stream) = stream else { continue };
             locked(&self.dials).push(Instant::now());
-            let shared = Arc::clone(self);
+
+            let state = Arc::clone(self);
             // An error closes only this session. The script also applies to later sessions.
-            std::thread::spawn(move || shared.serve(stream));
+            std::thread::spawn(move || state.serve(stream));
         }
     }
 
     fn serve(&self, stream: TcpStream) -> io::Result<()> {
-        let beating = stream.try_clone()?;
+        let heartbeat_stream = stream.try_clone()?;
         let (mut session, mut frame) = Stomp::accept(stream)?;
-        std::thread::spawn(move || beat(beating));
+        std::thread::spawn(move || beat(heartbeat_stream));
+
         while self.answer(&mut session, &frame)? {
             frame = session.read()?;
         }
@@ -129,30 +134,28 @@ impl Shared {
 
     /// Responds to a frame. Returns whether the session continues.
     fn answer(&self, session: &mut Stomp, frame: &Frame) -> io::Result<bool> {
-        let answer = (*locked(&self.script))(frame);
-        match answer {
+        let response = (*locked(&self.script))(frame);
+        match response {
             Answer::Yes | Answer::YesAndClose => self.take(session, frame)?,
             Answer::Error(message) => session.write("ERROR", &[("message", message)], b"")?,
             Answer::Close | Answer::Silence => {}
         }
-        Ok(matches!(answer, Answer::Yes | Answer::Silence))
+        Ok(matches!(response, Answer::Yes | Answer::Silence))
     }
 
     fn take(&self, session: &mut Stomp, frame: &Frame) -> io::Result<()> {
         match frame.command.as_str() {
-            "CONNECT" | "STOMP" => session.write(
-                "CONNECTED",
-                &[("version", "1.2"), ("server", "test"), ("heart-beat", "2000,2000")],
-                b"",
-            ),
-            command => {
-                if command == "SEND" {
-                    for line in frame.body.split(|byte| *byte == b'\n') {
-                        self.ledger.enter(line);
-                    }
+            "CONNECT" | "STOMP" => {
+                let headers = [("version", "1.2"), ("server", "test"), ("heart-beat", "2000,2000")];
+                session.write("CONNECTED", &headers, b"")
+            }
+            "SEND" => {
+                for line in frame.body.split(|byte| *byte == b'\n') {
+                    self.ledger.enter(line);
                 }
                 session.confirm(frame)
             }
+            _ => session.confirm(frame),
         }
     }
 }

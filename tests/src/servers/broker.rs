@@ -127,8 +127,7 @@ struct Ports {
 
 impl Ports {
     fn free(epmd: Arc<Port>) -> Self {
-        let [stomp, native, distribution] = std::array::from_fn(|_| Port::free());
-        Self { stomp, native, distribution, epmd, management: None }
+        Self { stomp: Port::free(), native: Port::free(), distribution: Port::free(), epmd, management: None }
     }
 }
 
@@ -161,6 +160,7 @@ impl Broker {
         let port = Port::free();
         let api = port.address();
         let ports = Ports { management: Some(port), ..Ports::free(Arc::new(Port::free())) };
+
         let mut broker = Self::launch_on(kind, ports, "");
         broker.ready();
         (broker, api)
@@ -181,6 +181,7 @@ impl Broker {
             ports,
             scratch: Scratch::new(&kind.to_string()),
         };
+
         let mut broker = Self { kind, address, instance: Some(instance) };
         broker.spawn();
         broker
@@ -198,8 +199,10 @@ impl Broker {
 
     /// The processes of a broker that this test has started. They may have children.
     pub fn process_ids(&self) -> Vec<u32> {
-        let processes = self.instance.iter().flat_map(|instance| &instance.processes);
-        processes.map(Process::id).collect()
+        match &self.instance {
+            Some(instance) => instance.processes.iter().map(Process::id).collect(),
+            None => Vec::new(),
+        }
     }
 
     /// The directory of a broker that this test has started.
@@ -226,23 +229,25 @@ impl Broker {
     /// records the queue itself a little later. A kill in between loses both.
     pub fn has_on_disk(&mut self, queue: &str) {
         let name = queue.trim_start_matches("/queue/").to_owned();
-        let folder = match self.kind {
+        let data_dir = match self.kind {
             Kind::RabbitMq | Kind::RabbitMq4 => "mnesia",
             Kind::ActiveMq => "data",
             // Artemis persists a queue before it accepts a message.
             Kind::Artemis => return,
         };
-        let folder = self.own().scratch.path().join(folder);
-        until(START_LIMIT, &format!("{name} in {}", folder.display()), || {
-            when(says(&folder, name.as_bytes()).unwrap_or(false), "not yet")
+
+        let dir = self.own().scratch.path().join(data_dir);
+        until(START_LIMIT, &format!("{name} in {}", dir.display()), || {
+            when(says(&dir, name.as_bytes()).unwrap_or(false), "not yet")
         });
+
         if self.kind == Kind::RabbitMq4 {
             // A quorum queue's log contains the name immediately, but the name table is written up to 500 ms later.
             self.control(&["eval", "[dets:sync(Table) || Table <- dets:all()], catch mnesia:sync_log()."]);
         }
     }
 
-    /// kill -9.
+    /// Kills the broker with SIGKILL.
     pub fn kill(&mut self) {
         for process in &mut self.own().processes {
             process.kill();
@@ -258,19 +263,19 @@ impl Broker {
 
     /// Deletes the data directory of a broker that is not running.
     pub fn wipe(&mut self) {
-        let data = match self.kind {
+        let data_dir = match self.kind {
             Kind::RabbitMq | Kind::RabbitMq4 => "mnesia",
             Kind::ActiveMq => "data",
             Kind::Artemis => "instance/data",
         };
-        std::fs::remove_dir_all(self.folder().join(data)).expect("the broker has a data directory");
+        std::fs::remove_dir_all(self.folder().join(data_dir)).expect("the broker has a data directory");
     }
 
     /// Deletes the messages of a queue that has no subscribers. Except on RabbitMQ, the queue goes with them.
     pub fn purge(&mut self, queue: &str) {
         match self.kind {
             Kind::RabbitMq | Kind::RabbitMq4 => {
-                drop(self.control(&["purge_queue", queue.trim_start_matches("/queue/")]))
+                self.control(&["purge_queue", queue.trim_start_matches("/queue/")]);
             }
             Kind::ActiveMq | Kind::Artemis => self.delete_queue(queue),
         }
@@ -279,7 +284,7 @@ impl Broker {
     /// Deletes a queue and its messages, as an operator would. The queue must have no subscribers.
     pub fn delete_queue(&mut self, queue: &str) {
         let name = queue.trim_start_matches("/queue/");
-        let deleted = match self.kind {
+        let result = match self.kind {
             Kind::RabbitMq | Kind::RabbitMq4 => {
                 self.control(&["delete_queue", name]);
                 Ok(())
@@ -287,7 +292,7 @@ impl Broker {
             Kind::ActiveMq => openwire::delete_queue(self.own().ports.native.address(), name),
             Kind::Artemis => artemis::delete_queue(self.connect(), queue),
         };
-        deleted.unwrap_or_else(|error| panic!("{queue} cannot be deleted: {error}"));
+        result.unwrap_or_else(|error| panic!("{queue} cannot be deleted: {error}"));
     }
 
     /// Whether the queue exists or will be created automatically by the next message.
@@ -314,18 +319,22 @@ impl Broker {
     fn spawn(&mut self) {
         let kind = self.kind;
         let instance = self.own();
-        let (folder, ports) = (instance.scratch.path(), &instance.ports);
+        let dir = instance.scratch.path();
+        let ports = &instance.ports;
+
         instance.processes = match kind {
-            Kind::RabbitMq | Kind::RabbitMq4 => rabbitmq::launch(kind, folder, ports, &instance.settings),
-            Kind::ActiveMq => activemq::launch(folder, ports),
-            Kind::Artemis => artemis::launch(folder, ports),
+            Kind::RabbitMq | Kind::RabbitMq4 => rabbitmq::launch(kind, dir, ports, &instance.settings),
+            Kind::ActiveMq => activemq::launch(dir, ports),
+            Kind::Artemis => artemis::launch(dir, ports),
         };
     }
 
     /// Waits until it accepts a CONNECT as [`LOGIN`].
     pub fn ready(&mut self) {
-        let (kind, address) = (self.kind, self.address);
+        let kind = self.kind;
+        let address = self.address;
         let instance = self.own();
+
         until(START_LIMIT, &format!("CONNECTED from {kind}"), || {
             if let Some((name, status)) = instance.first_ended() {
                 panic!("{name} ended with {status} while it was waited for");
@@ -334,6 +343,8 @@ impl Broker {
         });
     }
 
+    /// The processes, ports and files of a broker that this test has started.
+    ///
     /// # Panics
     /// If the broker is shared, because other tests depend on it.
     fn own(&mut self) -> &mut Instance {
@@ -343,22 +354,26 @@ impl Broker {
 
 impl Instance {
     fn first_ended(&mut self) -> Option<(String, std::process::ExitStatus)> {
-        self.processes
-            .iter_mut()
-            .find_map(|process| process.ended().map(|status| (process.name().to_owned(), status)))
+        for process in &mut self.processes {
+            if let Some(status) = process.ended() {
+                return Some((process.name().to_owned(), status));
+            }
+        }
+        None
     }
 }
 
-/// Whether any file under `folder` contains `text`.
-fn says(folder: &Path, text: &[u8]) -> io::Result<bool> {
-    for entry in std::fs::read_dir(folder)? {
+/// Whether any file under `dir` contains `text`.
+fn says(dir: &Path, text: &[u8]) -> io::Result<bool> {
+    for entry in std::fs::read_dir(dir)? {
         let path = entry?.path();
         // A file that has disappeared meanwhile does not count.
-        let found = match path.is_dir() {
-            true => says(&path, text).unwrap_or(false),
-            false => std::fs::read(&path).is_ok_and(|bytes| memchr::memmem::find(&bytes, text).is_some()),
+        let contains_text = if path.is_dir() {
+            says(&path, text).unwrap_or(false)
+        } else {
+            std::fs::read(&path).is_ok_and(|bytes| memchr::memmem::find(&bytes, text).is_some())
         };
-        if found {
+        if contains_text {
             return Ok(true);
         }
     }
@@ -370,10 +385,10 @@ fn login(address: SocketAddr) -> io::Result<Stomp> {
 }
 
 /// Returns a queue name that is unique across tests and earlier runs on the same broker.
-pub fn fresh_queue(theme: &str) -> String {
+pub fn fresh_queue(prefix: &str) -> String {
     static COUNT: AtomicU32 = AtomicU32::new(0);
     let count = COUNT.fetch_add(1, Ordering::Relaxed);
-    format!("/queue/{theme}.{}.{count}", std::process::id())
+    format!("/queue/{prefix}.{}.{count}", std::process::id())
 }
 
 /// Writes a file with [`PASSCODE`], for `passcode_file` in a topology.

@@ -58,7 +58,10 @@ impl Carbon {
             cache.configure(&UNLIMITED.replace("INTERVAL = 10", "INTERVAL = 0"), "1s:30m");
             cache.launch();
         }
-        caches.iter_mut().for_each(Self::listens);
+
+        for cache in &mut caches {
+            cache.listens();
+        }
         caches
     }
 
@@ -71,30 +74,25 @@ impl Carbon {
         ))
     }
 
-    /// Starts an instance with Debian's default settings, except for addresses and directories. `changed` contains
-    /// overrides, such as [`settings_of_manual`]. Whisper files are stored in `folder`.
-    pub fn start_packaged(folder: &Path, changed: &str) -> Self {
-        let mut carbon = Self { whisper: folder.join("whisper"), ..Self::stopped() };
-        let read =
-            |name| std::fs::read_to_string(Path::new(PACKAGED).join(name)).expect("the package has it");
-        let packaged = read("carbon.conf");
-        let (packaged, _) = packaged.split_once("[relay]").expect("the cache has the first section");
-        let own = format!("{}{changed}", carbon.places());
-        let key = |line: &str| line.split_once('=').map(|(key, _)| key.trim().to_owned());
-        let is_own = |line: &str| own.lines().any(|own| key(own) == key(line));
-        let is_kept = |line: &&str| line.starts_with('[') || (key(line).is_some() && !is_own(line));
-        let kept = packaged.lines().filter(|line| !line.starts_with('#')).filter(is_kept);
-        let text: String = kept.chain(own.lines()).flat_map(|line| [line, "\n"]).collect();
-        carbon.scratch.write("carbon.conf", &text);
-        carbon.scratch.write("storage-schemas.conf", &read("storage-schemas.conf"));
+    /// Starts an instance with Debian's default settings, except for addresses, directories and `overrides`, such as
+    /// [`settings_of_manual`]. Whisper files are stored in `dir`.
+    pub fn start_packaged(dir: &Path, overrides: &str) -> Self {
+        let mut carbon = Self { whisper: dir.join("whisper"), ..Self::stopped() };
+
+        let packaged_config = read_packaged_file("carbon.conf");
+        let (defaults, _) = packaged_config.split_once("[relay]").expect("the cache has the first section");
+        let all_overrides = format!("{}{overrides}", carbon.places());
+        carbon.scratch.write("carbon.conf", &merge_settings(defaults, &all_overrides));
+        carbon.scratch.write("storage-schemas.conf", &read_packaged_file("storage-schemas.conf"));
+
         carbon.restart();
         carbon
     }
 
     /// Starts an instance with the given cache settings.
-    pub fn start_with(cache: &str) -> Self {
+    pub fn start_with(cache_settings: &str) -> Self {
         let mut carbon = Self::stopped();
-        carbon.configure(cache, "1s:1d");
+        carbon.configure(cache_settings, "1s:1d");
         carbon.restart();
         carbon
     }
@@ -143,7 +141,8 @@ impl Carbon {
         let key = setting.split(' ').next();
         let text =
             std::fs::read_to_string(self.storage().join("carbon.conf")).expect("it was written at the start");
-        let mut lines = Vec::from_iter(text.lines().filter(|line| line.split(' ').next() != key));
+
+        let mut lines: Vec<&str> = text.lines().filter(|line| line.split(' ').next() != key).collect();
         lines.push(setting);
         self.scratch.write("carbon.conf", &lines.join("\n"));
     }
@@ -177,9 +176,11 @@ impl Carbon {
     fn launch(&mut self) {
         // After kill -9 the old pid file is still there. Another process may have that pid by now.
         std::fs::remove_file(self.pid_file()).ok();
+
         let mut command = Process::command(PYTHON);
         command.arg(CARBON_CACHE).arg("--config").arg(self.scratch.path().join("carbon.conf"));
         command.arg("--pidfile").arg(self.pid_file()).args(["--nodaemon", "start"]);
+
         let log = self.scratch.path().join("carbon.log");
         self.process = Some(Process::spawn("carbon-cache", &mut command, &log));
     }
@@ -197,9 +198,9 @@ impl Carbon {
         self.scratch.path().join("carbon.pid")
     }
 
-    fn configure(&self, cache: &str, retention: &str) {
+    fn configure(&self, cache_settings: &str, retention: &str) {
         let text = format!(
-            "[cache]\n{}{cache}MAX_CREATES_PER_MINUTE = inf\nWHISPER_SPARSE_CREATE = True\n\
+            "[cache]\n{}{cache_settings}MAX_CREATES_PER_MINUTE = inf\nWHISPER_SPARSE_CREATE = True\n\
              LOG_UPDATES = False\nLOG_CREATES = False\nLOG_CACHE_HITS = False\n",
             self.places()
         );
@@ -233,6 +234,33 @@ impl Carbon {
             queries = self.queries.number(),
         )
     }
+}
+
+fn read_packaged_file(name: &str) -> String {
+    std::fs::read_to_string(Path::new(PACKAGED).join(name)).expect("the package has it")
+}
+
+/// Returns `defaults` without its comments and overridden settings, followed by `overrides`.
+fn merge_settings(defaults: &str, overrides: &str) -> String {
+    let overridden_keys: Vec<&str> = overrides.lines().filter_map(setting_key).collect();
+
+    let mut lines = Vec::new();
+    for line in defaults.lines().filter(|line| !line.starts_with('#')) {
+        let is_section_header = line.starts_with('[');
+        let keeps_default = setting_key(line).is_some_and(|key| !overridden_keys.contains(&key));
+        if is_section_header || keeps_default {
+            lines.push(line);
+        }
+    }
+
+    lines.extend(overrides.lines());
+    lines.join("\n") + "\n"
+}
+
+/// The key of a `KEY = VALUE` line.
+fn setting_key(line: &str) -> Option<&str> {
+    let (key, _) = line.split_once('=')?;
+    Some(key.trim())
 }
 
 fn listens(process: &mut Process, address: SocketAddr) {

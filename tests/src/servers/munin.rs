@@ -42,10 +42,11 @@ impl MuninNode {
 
     /// Like [`MuninNode::start`], with extra `munin-node.conf` lines.
     pub fn start_with(host: &str, plugins: &[(String, String)], settings: &str) -> Self {
-        let (scratch, port) = (Scratch::new("munin"), Port::free());
-        let dir = scratch.path().display();
-        for folder in ["plugins", "plugin-conf.d"] {
-            std::fs::create_dir(scratch.path().join(folder)).expect("a folder can be made");
+        let scratch = Scratch::new("munin");
+        let port = Port::free();
+
+        for subdir in ["plugins", "plugin-conf.d"] {
+            std::fs::create_dir(scratch.path().join(subdir)).expect("a folder can be made");
         }
         for (name, script) in plugins {
             let path = scratch.write(&format!("plugins/{name}"), &format!("#!/bin/sh\n{script}\n"));
@@ -54,11 +55,14 @@ impl MuninNode {
         }
         // Run plugins as root, because other users cannot read the test directory.
         scratch.write("plugin-conf.d/all", "[*]\nuser root\ngroup root\n");
+
+        let dir = scratch.path().display();
         let text = format!(
             "log_file {dir}/node.log\npid_file {dir}/node.pid\nbackground 0\nsetsid 0\nuser root\ngroup root\n\
              host_name {host}\nallow ^127\\.0\\.0\\.1$\nhost 127.0.0.1\nport {}\n{settings}",
             port.number()
         );
+
         let mut command = Process::command("/usr/bin/perl");
         command.args(["-MMunin::Common::Defaults", "-e", NODE]).arg(scratch.path());
         command.arg("--config").arg(scratch.write("node.conf", &text));
@@ -74,19 +78,24 @@ impl MuninNode {
 
     /// Keeps the history of this node from now on.
     pub fn history(&self) -> MuninHistory {
-        let (port, spool) = (Port::free(), self.scratch.path().join("history"));
+        let port = Port::free();
+        let spool = self.scratch.path().join("history");
         let log = self.scratch.path().join("history.log");
-        let mut asker = Process::command(ASYNCD);
-        asker.args(["--minrate", "1", "--host", &self.address().to_string(), "--spool"]).arg(&spool);
-        let asker = Process::spawn("munin-asyncd", &mut asker, &log);
-        let mut teller = Process::command("systemd-socket-activate");
-        teller.args(["--accept", "--inetd", "--listen", &port.address().to_string(), ASYNC, "--spoolfetch"]);
-        let mut teller = Process::spawn("munin-async", teller.arg("--spooldir").arg(&spool), &log);
+
+        let mut command = Process::command(ASYNCD);
+        command.args(["--minrate", "1", "--host", &self.address().to_string(), "--spool"]).arg(&spool);
+        let poller = Process::spawn("munin-asyncd", &mut command, &log);
+
+        let mut command = Process::command("systemd-socket-activate");
+        command.args(["--accept", "--inetd", "--listen", &port.address().to_string(), ASYNC, "--spoolfetch"]);
+        command.arg("--spooldir").arg(&spool);
+        let mut server = Process::spawn("munin-async", &mut command, &log);
+
         until(START_LIMIT, "the first values of munin-asyncd", || {
             times(&spool).first().copied().ok_or("none")
         });
-        wait_for(&mut teller, port.address());
-        MuninHistory { _asker: asker, _teller: teller, port, spool }
+        wait_for(&mut server, port.address());
+        MuninHistory { _asker: poller, _teller: server, port, spool }
     }
 }
 
@@ -113,11 +122,22 @@ fn wait_for(process: &mut Process, address: SocketAddr) {
 
 /// Reads the files of `munin-asyncd`.
 fn times(spool: &Path) -> Vec<i64> {
-    let files = std::fs::read_dir(spool).into_iter().flatten().flatten();
-    let texts = files.map(|file| std::fs::read_to_string(file.path()).unwrap_or_default());
-    let time = |line: &str| line.strip_prefix("timestamp ")?.parse().ok();
-    let mut times: Vec<i64> =
-        texts.flat_map(|text| text.lines().filter_map(time).collect::<Vec<_>>()).collect();
+    let Ok(files) = std::fs::read_dir(spool) else {
+        return Vec::new();
+    };
+
+    let mut times = Vec::new();
+    for file in files.flatten() {
+        let text = std::fs::read_to_string(file.path()).unwrap_or_default();
+        for line in text.lines() {
+            if let Some(value) = line.strip_prefix("timestamp ")
+                && let Ok(time) = value.parse()
+            {
+                times.push(time);
+            }
+        }
+    }
+
     times.sort_unstable();
     times
 }

@@ -49,18 +49,22 @@ pub struct Prometheus {
 impl Prometheus {
     /// Starts a Prometheus that scrapes `nodes` and loads the `rules` file, and waits until it responds.
     pub fn start(version: Version, nodes: &[SocketAddr], rules: &Path) -> Self {
-        let (scratch, port) = (Scratch::new("prometheus"), Port::free());
+        let scratch = Scratch::new("prometheus");
+        let port = Port::free();
+
         let nodes: Vec<String> = nodes.iter().map(SocketAddr::to_string).collect();
         let config = format!(
             "global: {{ scrape_interval: 1s, evaluation_interval: 1s }}\nrule_files: [{}]\nscrape_configs:\n  \
              - job_name: packetboat\n    static_configs: [{{ targets: {nodes:?} }}]\n",
             rules.display()
         );
+
         let mut command = Process::command(version.program());
         command.arg(format!("--config.file={}", scratch.write("prometheus.yaml", &config).display()));
         command.arg(format!("--storage.tsdb.path={}", scratch.path().join("data").display()));
         command.arg(format!("--web.listen-address={}", port.address()));
         let process = Process::spawn("prometheus", &mut command, &scratch.path().join("prometheus.log"));
+
         let prometheus = Self { _process: process, port, _scratch: scratch };
         until(START_LIMIT, "an answer of Prometheus", || prometheus.get("query", &[("query", "1")]));
         prometheus
@@ -86,9 +90,11 @@ impl Prometheus {
         let url = format!("http://{}/api/v1/{path}", self.port.address());
         let request = ureq::get(url).query_pairs(parameters.iter().copied()).config();
         let request = request.timeout_global(Some(HTTP_LIMIT)).http_status_as_error(false).build();
-        let body = request.call().and_then(|mut answer| answer.body_mut().read_to_string());
-        let body: Value = serde_json::from_str(&body.map_err(|error| error.to_string())?)
-            .map_err(|error| error.to_string())?;
+
+        let mut response = request.call().map_err(|error| error.to_string())?;
+        let text = response.body_mut().read_to_string().map_err(|error| error.to_string())?;
+        let body: Value = serde_json::from_str(&text).map_err(|error| error.to_string())?;
+
         if body["status"] == "success" { Ok(body["data"].clone()) } else { Err(body.to_string()) }
     }
 }

@@ -22,6 +22,8 @@ const START_LIMIT: Duration = Duration::from_secs(60);
 const ARRIVAL_LIMIT: Duration = Duration::from_secs(180);
 const STOP_LIMIT: Duration = Duration::from_secs(60);
 pub(crate) const HTTP_LIMIT: Duration = Duration::from_secs(30);
+/// The number of missing samples that a timeout message lists.
+const MAX_REPORTED_SAMPLES: usize = 3;
 
 /// The samples of each series, keyed by timestamp in milliseconds. Series names use Graphite's tag syntax.
 pub type Samples = BTreeMap<String, BTreeMap<i64, f64>>;
@@ -47,15 +49,15 @@ impl Kind {
 
     /// The package version. Debian's VictoriaMetrics build does not report its own version.
     pub fn version(self) -> String {
-        let of_testing = |package: &str| {
+        let read_version_file = |package: &str| {
             std::fs::read_to_string(Part::Testing.path(package))
                 .expect("tests/tools/programs writes the version")
         };
         match self {
             Self::Prometheus => package_version("prometheus"),
-            Self::Prometheus3 => of_testing("prometheus.version"),
+            Self::Prometheus3 => read_version_file("prometheus.version"),
             Self::VictoriaMetrics => package_version("victoria-metrics"),
-            Self::NewVictoriaMetrics => of_testing("victoria-metrics.version"),
+            Self::NewVictoriaMetrics => read_version_file("victoria-metrics.version"),
         }
     }
 
@@ -106,11 +108,15 @@ impl Database {
     pub fn start_upstream(config: &str) -> Self {
         let mut command = Process::command(Part::Upstream.path("prometheus"));
         command.args(["--web.enable-otlp-receiver", "--enable-feature=otlp-native-delta-ingestion"]);
-        let (kind, scratch, port, lines) =
-            (Kind::Prometheus3, Scratch::new("database"), Port::free(), Port::free());
+
+        let kind = Kind::Prometheus3;
+        let scratch = Scratch::new("database");
+        let port = Port::free();
+        let graphite_port = Port::free();
         scratch.write("prometheus.yaml", config);
-        let process = begin_with(command, kind, &port, &lines, &scratch);
-        Self { kind, process, errors: None, port, lines, scratch }
+
+        let process = begin_with(command, kind, &port, &graphite_port, &scratch);
+        Self { kind, process, errors: None, port, lines: graphite_port, scratch }
     }
 
     /// Reloads Prometheus with a new `config`, and waits until it is applied.
@@ -129,10 +135,12 @@ impl Database {
     }
 
     fn start_in(scratch: Scratch, kind: Kind, config: &str) -> Self {
-        let (port, lines) = (Port::free(), Port::free());
+        let port = Port::free();
+        let graphite_port = Port::free();
         scratch.write("prometheus.yaml", config);
-        let process = begin(kind, &port, &lines, &scratch);
-        Self { kind, process, errors: None, port, lines, scratch }
+
+        let process = begin(kind, &port, &graphite_port, &scratch);
+        Self { kind, process, errors: None, port, lines: graphite_port, scratch }
     }
 
     /// Its program.
@@ -183,11 +191,13 @@ impl Database {
         let url = format!("http://{}/api/v1/query", self.address());
         let query = [("query", "{__name__!=\"\"}[1d]")];
         let request = ureq::get(url).query_pairs(query).config().timeout_global(Some(HTTP_LIMIT)).build();
-        let mut answer = request.call().expect("the database answers");
-        let answer =
-            answer.body_mut().with_config().limit(u64::MAX).read_to_string().expect("an answer is text");
-        let answer: Value = serde_json::from_str(&answer).expect("an answer is JSON");
-        let series = answer["data"]["result"].as_array().expect("a query returns a list");
+
+        let mut response = request.call().expect("the database answers");
+        let text =
+            response.body_mut().with_config().limit(u64::MAX).read_to_string().expect("an answer is text");
+        let body: Value = serde_json::from_str(&text).expect("an answer is JSON");
+
+        let series = body["data"]["result"].as_array().expect("a query returns a list");
         series
             .iter()
             .filter(|series| series["histograms"].is_null())
@@ -210,7 +220,9 @@ pub struct Sender {
 impl Sender {
     /// Starts a Prometheus, which also keeps the samples. Prometheus 3 sends version 2 of the protocol.
     pub fn prometheus(version: Version, job: Job<'_>, to: SocketAddr) -> Self {
-        let (scratch, port) = (Scratch::new("sender"), Port::free());
+        let scratch = Scratch::new("sender");
+        let port = Port::free();
+
         let message = match version {
             Version::Two => "",
             Version::Three => "protobuf_message: io.prometheus.write.v2.Request,",
@@ -219,6 +231,7 @@ impl Sender {
             "{}remote_write: [{{ url: 'http://{to}/api/v1/write', {message} queue_config: {{ batch_send_deadline: 1s }} }}]",
             scrape_config(job)
         );
+
         let mut command = Process::command(version.program());
         command.arg(format!("--config.file={}", scratch.write("prometheus.yaml", &config).display()));
         command.arg(format!("--storage.tsdb.path={}", scratch.path().join("data").display()));
@@ -243,6 +256,7 @@ impl Sender {
         let mut command = Process::command(Version::Three.program().with_file_name("vmagent"));
         command.args([flag, "-remoteWrite.forcePromProto"]);
         let relay = Self::start_vmagent(command, &[to], Scratch::new("sender"));
+
         until(START_LIMIT, "an answer of vmagent", || {
             ureq::get(format!("http://{}/health", relay.address())).call()
         });
@@ -256,6 +270,7 @@ impl Sender {
         command.arg("-remoteWrite.queues=1");
         command.arg(format!("-remoteWrite.tmpDataPath={}", scratch.path().join("data").display()));
         command.arg(format!("-httpListenAddr={}", port.address()));
+
         let process = Process::spawn("sender", &mut command, &scratch.path().join("sender.log"));
         Self { _process: process, port, _scratch: scratch }
     }
@@ -272,18 +287,26 @@ fn scrape_config((job, exporter, seconds): Job<'_>) -> String {
     )
 }
 
-fn begin(kind: Kind, port: &Port, lines: &Port, scratch: &Scratch) -> Process {
-    begin_with(Process::command(kind.program()), kind, port, lines, scratch)
+fn begin(kind: Kind, port: &Port, graphite_port: &Port, scratch: &Scratch) -> Process {
+    begin_with(Process::command(kind.program()), kind, port, graphite_port, scratch)
 }
 
-fn begin_with(mut command: Command, kind: Kind, port: &Port, lines: &Port, scratch: &Scratch) -> Process {
-    let (data, address) = (scratch.path().join("data"), port.address());
+fn begin_with(
+    mut command: Command,
+    kind: Kind,
+    port: &Port,
+    graphite_port: &Port,
+    scratch: &Scratch,
+) -> Process {
+    let data = scratch.path().join("data");
+    let address = port.address();
+
     match kind {
         Kind::Prometheus | Kind::Prometheus3 => {
             command.args(["--web.enable-remote-write-receiver", "--web.enable-lifecycle"]);
-            command.args(
-                (kind == Kind::Prometheus3).then_some("--enable-feature=native-histograms,exemplar-storage"),
-            );
+            if kind == Kind::Prometheus3 {
+                command.arg("--enable-feature=native-histograms,exemplar-storage");
+            }
             command.arg(format!("--config.file={}", scratch.path().join("prometheus.yaml").display()));
             command.arg(format!("--storage.tsdb.path={}", data.display()));
             command.arg(format!("--web.listen-address={address}"));
@@ -291,20 +314,22 @@ fn begin_with(mut command: Command, kind: Kind, port: &Port, lines: &Port, scrat
         Kind::VictoriaMetrics | Kind::NewVictoriaMetrics => {
             command.arg(format!("-storageDataPath={}", data.display()));
             command.arg(format!("-httpListenAddr={address}"));
-            command.arg(format!("-graphiteListenAddr={}", lines.address()));
+            command.arg(format!("-graphiteListenAddr={}", graphite_port.address()));
         }
     }
     let process = Process::spawn("database", &mut command, &scratch.path().join("database.log"));
+
     // Prometheus starts listening before it has replayed its WAL.
     let query = format!("http://{address}/api/v1/query?query=1");
     until(START_LIMIT, "an answer of a database", || ureq::get(&query).call());
     process
 }
 
-/// `name;label=value`.
+/// Formats a series as `name;label=value`.
 fn name(labels: &Value) -> String {
     let labels = labels.as_object().expect("a series has labels");
     let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
+
     let mut name = labels.get("__name__").map(text).unwrap_or_default();
     for (label, value) in labels.iter().filter(|(label, _)| *label != "__name__") {
         name += &format!(";{label}={}", text(value));
@@ -314,27 +339,36 @@ fn name(labels: &Value) -> String {
 
 /// The samples in the `values` of a series that a query has returned.
 pub fn samples(values: &Value) -> BTreeMap<i64, f64> {
-    let sample = |sample: &Value| {
+    let mut samples = BTreeMap::new();
+    for sample in values.as_array().expect("a series has samples") {
         let seconds = sample[0].as_f64().expect("a time is a number");
         let value = sample[1].as_str().and_then(|value| value.parse().ok()).expect("a value is a number");
         #[expect(clippy::cast_possible_truncation, reason = "times have few digits")]
-        let ms = (seconds * 1000.0).round() as i64;
-        (ms, value)
-    };
-    values.as_array().expect("a series has samples").iter().map(sample).collect()
+        let time_ms = (seconds * 1000.0).round() as i64;
+        samples.insert(time_ms, value);
+    }
+    samples
 }
 
 /// Waits until `database` has every sample of `expected`.
 pub fn arrived(database: &Database, expected: &Samples) {
     until(ARRIVAL_LIMIT, "every sample in the database", || {
-        let found = database.samples();
-        let missing = expected.iter().flat_map(|(name, samples)| {
-            let there = found.get(name);
-            let is_missing =
-                move |(time, value): &(&i64, &f64)| there.and_then(|it| it.get(time)) != Some(value);
-            samples.iter().filter(is_missing).map(move |sample| (name, sample))
-        });
-        let missing: Vec<_> = missing.take(3).collect();
+        let stored_samples = database.samples();
+
+        let mut missing = Vec::new();
+        'search: for (name, samples) in expected {
+            let stored_series = stored_samples.get(name);
+            for (time, value) in samples {
+                let stored_value = stored_series.and_then(|series| series.get(time));
+                if stored_value != Some(value) {
+                    missing.push((name, (time, value)));
+                }
+                if missing.len() == MAX_REPORTED_SAMPLES {
+                    break 'search;
+                }
+            }
+        }
+
         when(missing.is_empty(), format!("such as {missing:?}"))
     });
 }

@@ -9,28 +9,29 @@ use super::{LOGIN, PASSCODE, Ports};
 const HOME: &str = "/usr/share/activemq";
 pub(super) const PROGRAM: &str = "/usr/share/activemq/bin/activemq.jar";
 
-/// Starts the broker with the files in `folder`.
-pub(super) fn launch(folder: &Path, ports: &Ports) -> Vec<Process> {
-    let configuration = folder.join("activemq.xml");
-    let text = configuration_text(folder, ports);
+/// Starts the broker with the files in `dir`.
+pub(super) fn launch(dir: &Path, ports: &Ports) -> Vec<Process> {
+    let configuration = dir.join("activemq.xml");
+    let text = configuration_text(dir, ports);
     std::fs::write(&configuration, text).expect("the broker's folder can be written");
+
     let property = |name: &str, value: &Path| format!("-D{name}={}", value.display());
     let mut command = Process::command("java");
     command
-        .current_dir(folder)
+        .current_dir(dir)
         .args(["-Xms64m", "-Xmx512m", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1"])
         .arg(property("activemq.home", Path::new(HOME)))
-        .arg(property("activemq.base", folder))
-        .arg(property("activemq.conf", folder))
-        .arg(property("activemq.data", &folder.join("data")))
-        .arg(property("java.io.tmpdir", folder))
+        .arg(property("activemq.base", dir))
+        .arg(property("activemq.conf", dir))
+        .arg(property("activemq.data", &dir.join("data")))
+        .arg(property("java.io.tmpdir", dir))
         .arg("-jar")
         .arg(PROGRAM)
         .args(["start", &format!("xbean:file:{}", configuration.display())]);
-    vec![Process::spawn("activemq", &mut command, &folder.join("activemq.log"))]
+    vec![Process::spawn("activemq", &mut command, &dir.join("activemq.log"))]
 }
 
-fn configuration_text(folder: &Path, ports: &Ports) -> String {
+fn configuration_text(dir: &Path, ports: &Ports) -> String {
     format!(
         r#"<beans xmlns="http://www.springframework.org/schema/beans"
        xmlns:xsi="http://www.w3.org/2001/XMLSchema-instance"
@@ -55,7 +56,7 @@ fn configuration_text(folder: &Path, ports: &Ports) -> String {
   </broker>
 </beans>
 "#,
-        data = folder.join("data").display(),
+        data = dir.join("data").display(),
         stomp = ports.stomp.number(),
         openwire = ports.native.number(),
     )

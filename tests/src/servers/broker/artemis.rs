@@ -16,18 +16,19 @@ const JAVA_ARGUMENTS: &str = "-Xms64m -Xmx512m -XX:+UseSerialGC -XX:TieredStopAt
 const DEFAULT_STOMP_PORT: &str = ":61613?";
 const GUESTS: &str = "org.apache.activemq.jaas.guest.role=\"amq\"";
 
-/// Starts the broker with the files in `folder`. Creates them at the first start.
-pub(super) fn launch(folder: &Path, ports: &Ports) -> Vec<Process> {
-    let instance = folder.join("instance");
+/// Starts the broker with the files in `dir`. Creates them at the first start.
+pub(super) fn launch(dir: &Path, ports: &Ports) -> Vec<Process> {
+    let instance = dir.join("instance");
     if !instance.exists() {
-        create(folder, &instance, ports);
+        create(dir, &instance, ports);
     }
+
     let mut command = Process::command(instance.join("bin/artemis"));
     command.arg("run").env("JAVA_ARGS", JAVA_ARGUMENTS);
-    vec![Process::spawn("artemis", &mut command, &folder.join("artemis.log"))]
+    vec![Process::spawn("artemis", &mut command, &dir.join("artemis.log"))]
 }
 
-fn create(folder: &Path, instance: &Path, ports: &Ports) {
+fn create(dir: &Path, instance: &Path, ports: &Ports) {
     let mut command = Process::command(Part::Artemis.path("bin/artemis"));
     command.env("JAVA_ARGS", JAVA_ARGUMENTS).arg("create").arg(instance);
     command.args(["--user", LOGIN, "--password", PASSCODE, "--allow-anonymous", "--host", "127.0.0.1"]);
@@ -35,9 +36,10 @@ fn create(folder: &Path, instance: &Path, ports: &Ports) {
     command.args(["--no-amqp-acceptor", "--no-mqtt-acceptor", "--no-hornetq-acceptor", "--no-web"]);
     // The tuning measures the disk for some seconds.
     command.arg("--no-autotune");
-    let created =
-        Process::spawn("artemis create", &mut command, &folder.join("create.log")).wait(START_LIMIT);
-    assert!(created.success(), "artemis create: {created}");
+
+    let status = Process::spawn("artemis create", &mut command, &dir.join("create.log")).wait(START_LIMIT);
+    assert!(status.success(), "artemis create: {status}");
+
     change(&instance.join("etc/broker.xml"), DEFAULT_STOMP_PORT, &format!(":{}?", ports.stomp.number()));
     // By default, Artemis blocks producers when the disk is nearly full.
     change(&instance.join("etc/broker.xml"), "<max-disk-usage>90<", "<max-disk-usage>-1<");
@@ -57,17 +59,19 @@ fn change(file: &Path, from: &str, to: &str) {
 
 /// Deletes a queue by sending a management message.
 pub(super) fn delete_queue(mut session: Stomp, queue: &str) -> io::Result<()> {
-    let answers = fresh_queue("answers");
-    session.subscribe(&answers, 1)?;
+    let reply_queue = fresh_queue("answers");
+    session.subscribe(&reply_queue, 1)?;
+
     // Omit content-length, which would make this a bytes message. Management requests must be text messages.
     let request = format!(
         "SEND\ndestination:activemq.management\n_AMQ_ResourceName:broker\n_AMQ_OperationName:destroyQueue\n\
-         reply-to:{answers}\n\n[\"{queue}\"]\0"
+         reply-to:{reply_queue}\n\n[\"{queue}\"]\0"
     );
     session.socket().write_all(request.as_bytes())?;
-    let answer = session.message()?;
-    match answer.header("_AMQ_OperationSucceeded") {
+
+    let response = session.message()?;
+    match response.header("_AMQ_OperationSucceeded") {
         Some("true") => session.disconnect(),
-        _ => Err(io::Error::other(answer.text())),
+        _ => Err(io::Error::other(response.text())),
     }
 }

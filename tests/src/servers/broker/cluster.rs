@@ -35,30 +35,30 @@ impl Cluster {
     /// Starts a cluster of this many nodes. Waits until they have found each other and accept a CONNECT.
     pub fn start(size: usize) -> Self {
         let scratch = Scratch::new("rabbitmq-cluster");
-        let epmd = Arc::new(Port::free());
-        let ports: Vec<Ports> = (0..size).map(|_| Ports::free(Arc::clone(&epmd))).collect();
-        let epmd = rabbitmq::launch_epmd(scratch.path(), &ports[0]);
-        let mut formation =
-            "cluster_formation.peer_discovery_backend = rabbit_peer_discovery_classic_config\n".to_owned();
-        for (number, ports) in ports.iter().enumerate() {
-            let name = rabbitmq::node_name(ports);
-            formation += &format!("cluster_formation.classic_config.nodes.{} = {name}\n", number + 1);
-        }
+        let epmd_port = Arc::new(Port::free());
+        let node_ports: Vec<Ports> = (0..size).map(|_| Ports::free(Arc::clone(&epmd_port))).collect();
+        let epmd = rabbitmq::launch_epmd(scratch.path(), &node_ports[0]);
+        let formation = peer_discovery_settings(&node_ports);
+
         let mut cluster = Self { nodes: Vec::new(), _epmd: epmd, scratch };
-        for (number, ports) in ports.into_iter().enumerate() {
-            let folder = cluster.scratch.path().join(format!("node{number}"));
-            std::fs::create_dir(&folder).expect("a folder can be made in the temporary folder");
-            write_cookie(folder.join(".erlang.cookie"));
-            rabbitmq::configure(&folder, &ports, &formation);
-            let process = rabbitmq::launch_node(Kind::RabbitMq, &folder, &ports);
-            cluster.nodes.push(Node { process, ports, folder });
-            if number == 0 {
+        for (index, ports) in node_ports.into_iter().enumerate() {
+            let dir = cluster.scratch.path().join(format!("node{index}"));
+            std::fs::create_dir(&dir).expect("a folder can be made in the temporary folder");
+            write_cookie(dir.join(".erlang.cookie"));
+            rabbitmq::configure(&dir, &ports, &formation);
+
+            let process = rabbitmq::launch_node(Kind::RabbitMq, &dir, &ports);
+            cluster.nodes.push(Node { process, ports, folder: dir });
+            if index == 0 {
                 // The others join the first node, so it must be ready before they start. Otherwise they could
                 // form a second cluster.
                 cluster.ready(0);
             }
         }
-        (1..size).for_each(|number| cluster.ready(number));
+
+        for index in 1..size {
+            cluster.ready(index);
+        }
         cluster.wait_until_it_has_formed();
         cluster
     }
@@ -68,29 +68,29 @@ impl Cluster {
         self.nodes.iter().map(|node| node.ports.stomp.address()).collect()
     }
 
-    /// kill -9 of one node.
-    pub fn kill(&mut self, number: usize) {
-        self.nodes[number].process.kill();
+    /// Kills one node with SIGKILL.
+    pub fn kill(&mut self, index: usize) {
+        self.nodes[index].process.kill();
     }
 
     /// Starts a node again on the same ports and files, and waits until it accepts a CONNECT.
-    pub fn restart(&mut self, number: usize) {
-        let node = &mut self.nodes[number];
+    pub fn restart(&mut self, index: usize) {
+        let node = &mut self.nodes[index];
         node.process = rabbitmq::launch_node(Kind::RabbitMq, &node.folder, &node.ports);
-        self.ready(number);
+        self.ready(index);
     }
 
     /// Runs `rabbitmqctl ARGUMENTS` on one node, and returns what it printed.
-    pub fn control(&self, number: usize, arguments: &[&str]) -> String {
-        let node = &self.nodes[number];
+    pub fn control(&self, index: usize, arguments: &[&str]) -> String {
+        let node = &self.nodes[index];
         rabbitmq::control(Kind::RabbitMq, &node.folder, &node.ports, arguments)
     }
 
-    fn ready(&mut self, number: usize) {
-        let node = &mut self.nodes[number];
-        until(START_LIMIT, &format!("CONNECTED from node {number}"), || {
+    fn ready(&mut self, index: usize) {
+        let node = &mut self.nodes[index];
+        until(START_LIMIT, &format!("CONNECTED from node {index}"), || {
             if let Some(status) = node.process.ended() {
-                panic!("node {number} ended with {status} while it was waited for");
+                panic!("node {index} ended with {status} while it was waited for");
             }
             login(node.ports.stomp.address()).map(drop)
         });
@@ -101,14 +101,25 @@ impl Cluster {
             let status = self.control(0, &["cluster_status", "--formatter", "json"]);
             let status: serde_json::Value =
                 serde_json::from_str(&status).map_err(|error| error.to_string())?;
-            let running = status["running_nodes"].as_array().map_or(0, Vec::len);
-            when(running == self.nodes.len(), format!("{running} nodes"))
+            let running_nodes = status["running_nodes"].as_array().map_or(0, Vec::len);
+            when(running_nodes == self.nodes.len(), format!("{running_nodes} nodes"))
         });
     }
 }
 
+/// The `rabbitmq.conf` lines that list all nodes of the cluster.
+fn peer_discovery_settings(node_ports: &[Ports]) -> String {
+    let mut settings =
+        "cluster_formation.peer_discovery_backend = rabbit_peer_discovery_classic_config\n".to_owned();
+    for (index, ports) in node_ports.iter().enumerate() {
+        let name = rabbitmq::node_name(ports);
+        settings += &format!("cluster_formation.classic_config.nodes.{} = {name}\n", index + 1);
+    }
+    settings
+}
+
 fn write_cookie(file: PathBuf) {
     std::fs::write(&file, COOKIE).expect("the node's folder can be written");
-    let only_ours = std::fs::Permissions::from_mode(0o400);
-    std::fs::set_permissions(file, only_ours).expect("what was just written can be changed");
+    let owner_only = std::fs::Permissions::from_mode(0o400);
+    std::fs::set_permissions(file, owner_only).expect("what was just written can be changed");
 }

@@ -12,31 +12,40 @@ const EXCEPTION_RESPONSE: u8 = 31;
 const QUEUE: u8 = 100;
 const CONNECTION_ID: u8 = 120;
 const REMOVE: u8 = 1;
+/// Precedes a string or an object that is present.
+const NOT_NULL: u8 = 1;
 
 /// Deletes the queue `name`, without `/queue/`.
 pub(super) fn delete_queue(broker: SocketAddr, name: &str) -> io::Result<()> {
     let mut stream = TcpStream::connect(broker)?;
     // The version is 1, and there are no options.
     write(&mut stream, &[&[WIRE_FORMAT_INFO], b"ActiveMQ", &1_u32.to_be_bytes(), &[0]])?;
-    let connection = [&[1, CONNECTION_ID][..], &text("delete")].concat();
-    let [id, login, passcode] = ["delete", super::LOGIN, super::PASSCODE].map(text);
+
+    let connection = [&[NOT_NULL, CONNECTION_ID][..], &text("delete")].concat();
+    let id = text("delete");
+    let login = text(super::LOGIN);
+    let passcode = text(super::PASSCODE);
     // The three zeros mean: no broker path, not a master connector, not manageable.
     request(&mut stream, CONNECTION_INFO, &[&connection, &id, &passcode, &login, &[0, 0, 0]])?;
-    let no_time_limit_and_no_path = [0; 9];
-    let queue = [&[1, QUEUE][..], &text(name), &[REMOVE], &no_time_limit_and_no_path].concat();
+
+    let no_timeout_and_no_path = [0; 9];
+    let queue = [&[NOT_NULL, QUEUE][..], &text(name), &[REMOVE], &no_timeout_and_no_path].concat();
     request(&mut stream, DESTINATION_INFO, &[&connection, &queue])
 }
 
 /// Sends a command, and waits for its response.
 fn request(stream: &mut TcpStream, command: u8, fields: &[&[u8]]) -> io::Result<()> {
-    let (number, wants_response) = (u32::from(command).to_be_bytes(), [1]);
-    write(stream, &[&[&[command][..], &number, &wants_response], fields].concat())?;
+    let command_id = u32::from(command).to_be_bytes();
+    let response_required = [1];
+    let header = [&[command][..], &command_id, &response_required];
+    write(stream, &[&header, fields].concat())?;
+
     loop {
-        let answer = read(stream)?;
-        match answer.first() {
+        let response = read(stream)?;
+        match response.first() {
             Some(&RESPONSE) => return Ok(()),
             Some(&EXCEPTION_RESPONSE) => {
-                return Err(io::Error::other(String::from_utf8_lossy(&answer).into_owned()));
+                return Err(io::Error::other(String::from_utf8_lossy(&response).into_owned()));
             }
             _ => {}
         }
@@ -60,5 +69,5 @@ fn read(stream: &mut TcpStream) -> io::Result<Vec<u8>> {
 /// Encodes a non-null string.
 fn text(text: &str) -> Vec<u8> {
     let length = u16::try_from(text.len()).expect("a short text");
-    [&[1][..], &length.to_be_bytes(), text.as_bytes()].concat()
+    [&[NOT_NULL][..], &length.to_be_bytes(), text.as_bytes()].concat()
 }

@@ -13,48 +13,51 @@ const CONTROL: &str = "/usr/lib/rabbitmq/bin/rabbitmqctl";
 pub(super) const SERVER: &str = "/usr/lib/rabbitmq/bin/rabbitmq-server";
 const EPMD_LIMIT: std::time::Duration = std::time::Duration::from_secs(20);
 
-/// Starts epmd and the node with the files in `folder`. The node comes first in the result, because it must exit first.
-pub(super) fn launch(kind: Kind, folder: &Path, ports: &Ports, settings: &str) -> Vec<Process> {
-    configure(folder, ports, settings);
-    let epmd = launch_epmd(folder, ports);
-    vec![launch_node(kind, folder, ports), epmd]
+/// Starts epmd and the node with the files in `dir`. The node comes first in the result, because it must exit first.
+pub(super) fn launch(kind: Kind, dir: &Path, ports: &Ports, settings: &str) -> Vec<Process> {
+    configure(dir, ports, settings);
+    let epmd = launch_epmd(dir, ports);
+    vec![launch_node(kind, dir, ports), epmd]
 }
 
 /// Starts only the node, with the files that [`configure`] has written. Its epmd must be running.
-pub(super) fn launch_node(kind: Kind, folder: &Path, ports: &Ports) -> Process {
-    let log = folder.join("rabbitmq.log");
+pub(super) fn launch_node(kind: Kind, dir: &Path, ports: &Ports) -> Process {
+    let log = dir.join("rabbitmq.log");
     let mut command = command(kind, SERVER);
-    environment(&mut command, folder, ports);
+    environment(&mut command, dir, ports);
     Process::spawn("rabbitmq", &mut command, &log)
 }
 
 /// Runs `rabbitmqctl` on the node, and returns what it printed.
-pub(super) fn control(kind: Kind, folder: &Path, ports: &Ports, arguments: &[&str]) -> String {
+pub(super) fn control(kind: Kind, dir: &Path, ports: &Ports, arguments: &[&str]) -> String {
     let mut command = command(kind, CONTROL);
-    environment(&mut command, folder, ports);
+    environment(&mut command, dir, ports);
     command.args(arguments).stdin(Stdio::null());
+
     // A starting node accepts logins before it accepts commands.
     let output = until(START_LIMIT, "the end of RabbitMQ's start", || {
         let output = command.output().expect("rabbitmqctl can be run");
-        let said = String::from_utf8_lossy(&output.stderr).into_owned();
-        if said.contains("requires the 'rabbit' app to be running") { Err(said) } else { Ok(output) }
+        let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
+        if stderr.contains("requires the 'rabbit' app to be running") { Err(stderr) } else { Ok(output) }
     });
-    let [printed, said] = [&output.stdout, &output.stderr].map(|bytes| String::from_utf8_lossy(bytes));
-    assert!(output.status.success(), "rabbitmqctl {arguments:?}: {printed}{said}");
-    printed.into_owned()
+
+    let stdout = String::from_utf8_lossy(&output.stdout);
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success(), "rabbitmqctl {arguments:?}: {stdout}{stderr}");
+    stdout.into_owned()
 }
 
-pub(super) fn launch_epmd(folder: &Path, ports: &Ports) -> Process {
+pub(super) fn launch_epmd(dir: &Path, ports: &Ports) -> Process {
     let mut command = Process::command("epmd");
     command.args(["-address", "127.0.0.1", "-port", &ports.epmd.number().to_string()]);
-    let epmd = Process::spawn("epmd", &mut command, &folder.join("epmd.log"));
+    let epmd = Process::spawn("epmd", &mut command, &dir.join("epmd.log"));
     until(EPMD_LIMIT, "epmd", || std::net::TcpStream::connect(ports.epmd.address()));
     epmd
 }
 
-/// Writes the files of a node into `folder`; `more` are further lines of its configuration.
-pub(super) fn configure(folder: &Path, ports: &Ports, more: &str) {
-    let definitions = folder.join("definitions.json");
+/// Writes the files of a node into `dir`; `extra_settings` are further lines of its configuration.
+pub(super) fn configure(dir: &Path, ports: &Ports, extra_settings: &str) {
+    let definitions = dir.join("definitions.json");
     let mut settings = format!(
         "listeners.tcp.1 = 127.0.0.1:{native}\n\
          stomp.listeners.tcp.1 = 127.0.0.1:{stomp}\n\
@@ -65,11 +68,12 @@ pub(super) fn configure(folder: &Path, ports: &Ports, more: &str) {
          log.console = true\n\
          log.console.level = warning\n\
          log.file = false\n\
-         {more}",
+         {extra_settings}",
         native = ports.native.number(),
         stomp = ports.stomp.number(),
         definitions = definitions.display(),
     );
+
     let mut plugins = "rabbitmq_stomp".to_owned();
     if let Some(port) = &ports.management {
         let port = port.number();
@@ -78,10 +82,11 @@ pub(super) fn configure(folder: &Path, ports: &Ports, more: &str) {
         );
         plugins += ", rabbitmq_management";
     }
-    write(folder, "rabbitmq.conf", &settings);
-    write(folder, "definitions.json", &contents().to_string());
-    write(folder, "enabled_plugins", &format!("[{plugins}].\n"));
-    write(folder, "env.conf", "");
+
+    write(dir, "rabbitmq.conf", &settings);
+    write(dir, "definitions.json", &contents().to_string());
+    write(dir, "enabled_plugins", &format!("[{plugins}].\n"));
+    write(dir, "env.conf", "");
 }
 
 /// The command of a program, which has the same path in all versions.
@@ -94,9 +99,10 @@ fn command(kind: Kind, program: &str) -> Command {
 
 /// The users and the vhost.
 fn contents() -> serde_json::Value {
-    let permission = |user| serde_json::json!({ "user": user, "vhost": "/", "configure": ".*", "write": ".*", "read": ".*" });
-    let nothing =
+    let full_access = |user| serde_json::json!({ "user": user, "vhost": "/", "configure": ".*", "write": ".*", "read": ".*" });
+    let no_access =
         serde_json::json!({ "user": WATCHER, "vhost": "/", "configure": "^$", "write": "^$", "read": "^$" });
+
     serde_json::json!({
         "vhosts": [{ "name": "/" }],
         "users": [
@@ -104,7 +110,7 @@ fn contents() -> serde_json::Value {
             { "name": LOGIN, "password": PASSCODE, "tags": "" },
             { "name": WATCHER, "password": PASSCODE, "tags": "monitoring" },
         ],
-        "permissions": [permission("guest"), permission(LOGIN), nothing],
+        "permissions": [full_access("guest"), full_access(LOGIN), no_access],
     })
 }
 
@@ -113,11 +119,11 @@ pub(super) fn node_name(ports: &Ports) -> String {
     format!("packetboat{}@localhost", ports.stomp.number())
 }
 
-fn environment(command: &mut Command, folder: &Path, ports: &Ports) {
-    let file = |name: &str| folder.join(name);
+fn environment(command: &mut Command, dir: &Path, ports: &Ports) {
+    let file = |name: &str| dir.join(name);
     command
-        .current_dir(folder)
-        .env("HOME", folder)
+        .current_dir(dir)
+        .env("HOME", dir)
         .envs(ERLANG_ENVIRONMENT)
 .env("ERL_EPMD_ADDRESS", "127.0.0.1")
         .env("ERL_EPMD_PORT", ports.epmd.number().to_string())
@@ -134,6 +140,6 @@ fn environment(command: &mut Command, folder: &Path, ports: &Ports) {
         .env("RUNNING_UNDER_SYSTEMD", "true");
 }
 
-fn write(folder: &Path, name: &str, text: &str) {
-    std::fs::write(folder.join(name), text).expect("the broker's folder can be written");
+fn write(dir: &Path, name: &str, text: &str) {
+    std::fs::write(dir.join(name), text).expect("the broker's folder can be written");
 }

@@ -10,17 +10,25 @@ pub const MINUTE: i64 = 60;
 
 /// Generates points for `metrics` new series, one for each of the last three minutes.
 pub fn new_metrics(prefix: &str, metrics: usize) -> Vec<(String, i64, f64)> {
-    let last = now_seconds() / MINUTE * MINUTE - MINUTE;
-    let points = (0..3).flat_map(|minute| (0..metrics).map(move |metric| (minute, metric)));
-    points.map(|(minute, metric)| (format!("{prefix}.m{metric}"), last - minute * MINUTE, 7.0)).collect()
+    let previous_minute = now_seconds() / MINUTE * MINUTE - MINUTE;
+
+    let mut points = Vec::new();
+    for minutes_earlier in 0..3 {
+        let timestamp = previous_minute - minutes_earlier * MINUTE;
+        for metric in 0..metrics {
+            points.push((format!("{prefix}.m{metric}"), timestamp, 7.0));
+        }
+    }
+    points
 }
 
 /// Formats the points as Graphite lines.
 pub fn lines(points: &[(String, i64, f64)]) -> String {
-    points.iter().fold(String::new(), |mut text, (name, time, value)| {
+    let mut text = String::new();
+    for (name, time, value) in points {
         writeln!(text, "{name} {value} {time}").unwrap();
-        text
-    })
+    }
+    text
 }
 
 /// How many of the points carbon has not written.

@@ -30,38 +30,43 @@ pub struct Relay {
 impl Relay {
     /// Starts carbon-relay with these further `settings` of `[relay]`, and with these `rules` in `relay-rules.conf`.
     pub fn carbon(settings: &str, rules: &str) -> Self {
-        let (scratch, lines) = (Scratch::new("carbon-relay"), Port::free());
-        let folders = ["STORAGE_DIR", "LOCAL_DATA_DIR", "CONF_DIR", "LOG_DIR", "PID_DIR"];
-        let folders = folders.map(|key| format!("{key} = {}\n", scratch.path().display())).concat();
+        let scratch = Scratch::new("carbon-relay");
+        let line_port = Port::free();
+
+        let dir_keys = ["STORAGE_DIR", "LOCAL_DATA_DIR", "CONF_DIR", "LOG_DIR", "PID_DIR"];
+        let dir_settings = dir_keys.map(|key| format!("{key} = {}\n", scratch.path().display())).concat();
         let text = format!(
-            "[relay]\n{settings}\n{folders}USER =\nLINE_RECEIVER_INTERFACE = 127.0.0.1\nLINE_RECEIVER_PORT = {}\n\
+            "[relay]\n{settings}\n{dir_settings}USER =\nLINE_RECEIVER_INTERFACE = 127.0.0.1\nLINE_RECEIVER_PORT = {}\n\
              PICKLE_RECEIVER_PORT = 0\nDESTINATION_PROTOCOL = line\nMAX_QUEUE_SIZE = 1000000\nCARBON_METRIC_INTERVAL = 0\n",
-            lines.number()
+            line_port.number()
         );
         scratch.write("storage-schemas.conf", "");
         scratch.write("relay-rules.conf", rules);
+
         let mut command = Process::command(PYTHON);
         command.args(["/usr/bin/carbon-relay", "--config"]).arg(scratch.write("carbon.conf", &text));
         command.arg("--pidfile").arg(scratch.path().join("relay.pid")).args(["--nodaemon", "start"]);
         let process = Process::spawn("carbon-relay", &mut command, &scratch.path().join("relay.log"));
-        Self::listening(process, lines, scratch)
+        Self::listening(process, line_port, scratch)
     }
 
-    /// Starts carbon-c-relay with this configuration and no self-metrics. `also` lists extra characters to allow in
+    /// Starts carbon-c-relay with this configuration and no self-metrics. `extra_chars` lists extra characters to allow in
     /// names.
-    pub fn c(configuration: &str, also: &str) -> Self {
-        let (scratch, lines) = (Scratch::new("carbon-c-relay"), Port::free());
-        let text = format!("listen type linemode {} proto tcp;\n{configuration}", lines.address());
+    pub fn c(configuration: &str, extra_chars: &str) -> Self {
+        let scratch = Scratch::new("carbon-c-relay");
+        let line_port = Port::free();
+        let text = format!("listen type linemode {} proto tcp;\n{configuration}", line_port.address());
+
         let mut command = Process::command("carbon-c-relay");
         command.args(["-s", "-w", "1", "-q", "1000000", "-f"]).arg(scratch.write("relay.conf", &text));
-        command.arg("-c").arg(OsStr::from_bytes(format!("-_:#{also}").as_bytes()));
+        command.arg("-c").arg(OsStr::from_bytes(format!("-_:#{extra_chars}").as_bytes()));
         let process = Process::spawn("carbon-c-relay", &mut command, &scratch.path().join("relay.log"));
-        Self::listening(process, lines, scratch)
+        Self::listening(process, line_port, scratch)
     }
 
-    fn listening(mut process: Process, lines: Port, scratch: Scratch) -> Self {
-        listens(&mut process, lines.address());
-        Self { _process: process, lines, scratch }
+    fn listening(mut process: Process, line_port: Port, scratch: Scratch) -> Self {
+        listens(&mut process, line_port.address());
+        Self { _process: process, lines: line_port, scratch }
     }
 
     /// The address of its line receiver.
@@ -76,8 +81,8 @@ impl Relay {
 }
 
 /// Sends lines over a new connection, and waits until the receiver has closed it.
-pub fn send(to: SocketAddr, lines: &str) {
-    let mut stream = TcpStream::connect(to).expect("the receiver listens");
+pub fn send(address: SocketAddr, lines: &str) {
+    let mut stream = TcpStream::connect(address).expect("the receiver listens");
     stream.set_read_timeout(Some(LIMIT)).expect("the limit is not zero");
     stream.write_all(lines.as_bytes()).expect("the receiver reads");
     stream.shutdown(Shutdown::Write).expect("the connection stands");
@@ -87,11 +92,14 @@ pub fn send(to: SocketAddr, lines: &str) {
 /// Maps each name to the sorted indexes of the shards that received it, with one entry per copy.
 pub type Places = BTreeMap<String, Vec<usize>>;
 
+/// The name of each line that has arrived, and the index of the shard that received it.
+type ShardArrivals = Mutex<Vec<(String, usize)>>;
+
 /// Line receivers that record the names.
 #[derive(Debug)]
 pub struct Shards {
     addresses: Vec<SocketAddr>,
-    arrived: Arc<Mutex<Vec<(String, usize)>>>,
+    arrived: Arc<ShardArrivals>,
     listeners: Vec<Arc<TcpListener>>,
     _ports: Vec<Port>,
 }
@@ -100,26 +108,23 @@ impl Shards {
     /// Starts one shard on 127.0.0.N for each N in `hosts`.
     pub fn on(hosts: &[u8]) -> Self {
         let ports: Vec<Port> = hosts.iter().map(|_| Port::free()).collect();
-        let address = |(&host, port): (&u8, &Port)| (Ipv4Addr::new(127, 0, 0, host), port.number()).into();
-        let addresses: Vec<SocketAddr> = hosts.iter().zip(&ports).map(address).collect();
-        let arrived = Arc::<Mutex<Vec<_>>>::default();
-        let listen = |address| Arc::new(until(LIMIT, "a free port", || TcpListener::bind(address)));
-        let listeners: Vec<_> = addresses.iter().map(listen).collect();
-        for (shard, listener) in listeners.iter().cloned().enumerate() {
-            let arrived = Arc::clone(&arrived);
-            std::thread::spawn(move || {
-                for stream in listener.incoming().map_while(Result::ok) {
-                    let arrived = Arc::clone(&arrived);
-                    std::thread::spawn(move || {
-                        for line in BufReader::new(stream).lines().map_while(Result::ok) {
-                            let name = line.split(' ').next().unwrap_or_default();
-                            arrived.lock().push((name.to_owned(), shard));
-                        }
-                    });
-                }
-            });
+        let arrivals = Arc::<ShardArrivals>::default();
+
+        let mut addresses = Vec::new();
+        let mut listeners = Vec::new();
+        for (&host, port) in hosts.iter().zip(&ports) {
+            let address = SocketAddr::from((Ipv4Addr::new(127, 0, 0, host), port.number()));
+            let listener = until(LIMIT, "a free port", || TcpListener::bind(address));
+            addresses.push(address);
+            listeners.push(Arc::new(listener));
         }
-        Self { addresses, arrived, listeners, _ports: ports }
+
+        for (shard, listener) in listeners.iter().cloned().enumerate() {
+            let arrivals = Arc::clone(&arrivals);
+            std::thread::spawn(move || serve_shard(shard, &listener, &arrivals));
+        }
+
+        Self { addresses, arrived: arrivals, listeners, _ports: ports }
     }
 
     /// Where they listen.
@@ -133,12 +138,15 @@ impl Shards {
             let count = self.arrived.lock().len();
             when(count >= lines, count)
         });
-        let mut places = Places::new();
+
+        let mut placement = Places::new();
         for (name, shard) in std::mem::take(&mut *self.arrived.lock()) {
-            places.entry(name).or_default().push(shard);
+            placement.entry(name).or_default().push(shard);
         }
-        places.values_mut().for_each(|shards| shards.sort_unstable());
-        places
+        for shards in placement.values_mut() {
+            shards.sort_unstable();
+        }
+        placement
     }
 }
 
@@ -148,5 +156,18 @@ impl Drop for Shards {
         for listener in &self.listeners {
             rustix::net::shutdown(listener, rustix::net::Shutdown::Both).ok();
         }
+    }
+}
+
+/// Records the names on every connection, until the listener is shut down.
+fn serve_shard(shard: usize, listener: &TcpListener, arrivals: &Arc<ShardArrivals>) {
+    for stream in listener.incoming().map_while(Result::ok) {
+        let arrivals = Arc::clone(arrivals);
+        std::thread::spawn(move || {
+            for line in BufReader::new(stream).lines().map_while(Result::ok) {
+                let name = line.split(' ').next().unwrap_or_default();
+                arrivals.lock().push((name.to_owned(), shard));
+            }
+        });
     }
 }

@@ -22,7 +22,6 @@ pub struct Certificate {
 impl Authority {
     /// Creates an authority called `name`, with its files in `dir`.
     pub fn new(dir: &Path, name: &str) -> Self {
-        let authority = Self { dir: dir.to_owned(), name: name.to_owned() };
         let subject = format!("/CN={name}");
         openssl(
             dir,
@@ -38,7 +37,8 @@ impl Authority {
                 &subject,
             ],
         );
-        authority
+
+        Self { dir: dir.to_owned(), name: name.to_owned() }
     }
 
     /// The path of the CA certificate.
@@ -49,12 +49,14 @@ impl Authority {
     /// Issues a certificate for `names`, such as `DNS:us.test` and `IP:127.0.0.1`, valid for `days` days. `file` is the
     /// base name of the generated files.
     pub fn sign(&self, file: &str, names: &[&str], days: u32) -> Certificate {
-        let (request, extensions) = (format!("{file}.csr"), format!("{file}.ext"));
+        let request = format!("{file}.csr");
         openssl(
             &self.dir,
             &["req", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1", "-nodes"],
             &["-keyout", &format!("{file}.key.new"), "-out", &request, "-subj", &format!("/CN={file}")],
         );
+
+        let extensions = format!("{file}.ext");
         let text = format!("subjectAltName={}\nextendedKeyUsage=serverAuth,clientAuth\n", names.join(","));
         std::fs::write(self.dir.join(&extensions), text).expect("a file of a test can be written");
         openssl(
@@ -72,18 +74,25 @@ impl Authority {
                 &format!("{file}.pem.new"),
             ],
         );
-        let (cert, key) = (self.dir.join(format!("{file}.pem")), self.dir.join(format!("{file}.key")));
+
+        // Replace each file atomically, because a running node may read it at any time.
+        let cert = self.dir.join(format!("{file}.pem"));
+        let key = self.dir.join(format!("{file}.key"));
         for path in [&cert, &key] {
-            let new = PathBuf::from(format!("{}.new", path.display()));
-            std::fs::rename(new, path).expect("what openssl wrote is there");
+            let new_path = PathBuf::from(format!("{}.new", path.display()));
+            std::fs::rename(new_path, path).expect("what openssl wrote is there");
         }
         Certificate { cert, key }
     }
 }
 
 fn openssl(dir: &Path, command: &[&str], options: &[&str]) {
-    let mut openssl = Command::new("openssl");
-    let output = openssl.args(command).args(options).current_dir(dir).stdin(Stdio::null()).output();
-    let output = output.expect("openssl is installed by tests/run");
+    let output = Command::new("openssl")
+        .args(command)
+        .args(options)
+        .current_dir(dir)
+        .stdin(Stdio::null())
+        .output()
+        .expect("openssl is installed by tests/run");
     assert!(output.status.success(), "openssl {command:?}: {}", String::from_utf8_lossy(&output.stderr));
 }

@@ -41,15 +41,15 @@ pub mod wait;
 /// Returns the full form of a long test if `PACKETBOAT_FULL=1` is set, as `tests/run --full` does. Otherwise
 /// returns the short form.
 pub fn short_or_full<T>(short: T, full: T) -> T {
-    let wanted = std::env::var_os("PACKETBOAT_FULL").is_some_and(|value| value == "1");
-    if wanted { full } else { short }
+    let is_full_run = std::env::var_os("PACKETBOAT_FULL").is_some_and(|value| value == "1");
+    if is_full_run { full } else { short }
 }
 
 /// Random numbers from the seed `PACKETBOAT_SEED`, or from a new one. Prints the seed, so that a run can be repeated.
 #[expect(clippy::print_stdout, reason = "the seed of a run that failed is needed to run it again")]
 pub fn seeded() -> fastrand::Rng {
-    let given = std::env::var("PACKETBOAT_SEED").ok().and_then(|seed| seed.parse().ok());
-    let seed = given.unwrap_or_else(|| fastrand::u64(..));
+    let configured_seed = std::env::var("PACKETBOAT_SEED").ok().and_then(|seed| seed.parse().ok());
+    let seed = configured_seed.unwrap_or_else(|| fastrand::u64(..));
     println!("PACKETBOAT_SEED={seed}");
     fastrand::Rng::with_seed(seed)
 }

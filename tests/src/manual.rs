@@ -38,15 +38,21 @@ impl Page {
     }
 
     /// Reads all pages in a repository directory.
-    pub fn of_folder(folder: &str) -> impl Iterator<Item = Self> {
-        let paths = fs::read_dir(Path::new(ROOT).join(folder)).unwrap().map(|entry| entry.unwrap().path());
-        paths.filter(|path| path.extension().is_some_and(|ending| ending == "md")).map(Self::read)
+    pub fn of_folder(dir: &str) -> impl Iterator<Item = Self> {
+        let paths = fs::read_dir(Path::new(ROOT).join(dir)).unwrap().map(|entry| entry.unwrap().path());
+        paths.filter(|path| path.extension().is_some_and(|extension| extension == "md")).map(Self::read)
     }
 
     /// Its fenced blocks.
     pub fn blocks(&self) -> Vec<Block> {
-        let fences = self.text.split("\n```").skip(1).step_by(2).filter_map(|fence| fence.split_once('\n'));
-        fences.map(|(kind, text)| Block { kind: kind.to_owned(), text: format!("{text}\n") }).collect()
+        let mut blocks = Vec::new();
+        // Prose and blocks alternate between the fences.
+        for block in self.text.split("\n```").skip(1).step_by(2) {
+            if let Some((kind, text)) = block.split_once('\n') {
+                blocks.push(Block { kind: kind.to_owned(), text: format!("{text}\n") });
+            }
+        }
+        blocks
     }
 
     /// The text of the first block of this kind.
@@ -76,8 +82,8 @@ impl Page {
     pub fn anchors(&self) -> BTreeSet<String> {
         let prose = self.prose();
         let headings = prose.lines().filter(|line| line.starts_with('#'));
-        let marks = prose.split("<a name=\"").skip(1).filter_map(|mark| mark.split('"').next());
-        headings.map(anchor).chain(marks.map(str::to_owned)).collect()
+        let explicit_anchors = prose.split("<a name=\"").skip(1).filter_map(|rest| rest.split('"').next());
+        headings.map(anchor).chain(explicit_anchors.map(str::to_owned)).collect()
     }
 
     /// The targets of its links.
@@ -98,8 +104,10 @@ pub struct Block {
 
 fn anchor(heading: &str) -> String {
     let text = heading.trim_start_matches('#').trim().to_lowercase();
-    let kept = text.chars().filter(|char| char.is_alphanumeric() || " -_".contains(*char));
-    kept.map(|char| if char == ' ' { '-' } else { char }).collect()
+    text.chars()
+        .filter(|char| char.is_alphanumeric() || " -_".contains(*char))
+        .map(|char| if char == ' ' { '-' } else { char })
+        .collect()
 }
 
 /// Splits a shell script into simple commands and their words. Supports quotes, comments, redirections and
@@ -110,43 +118,60 @@ pub fn commands(script: &str) -> Vec<Vec<String>> {
     let mut lines = script.lines();
     while let Some(line) = lines.next() {
         commands.extend(simple_commands(line));
-        if let Some((_, end)) = line.split_once("<<'") {
-            let end = end.trim_end_matches('\'');
-            lines.by_ref().find(|line| *line == end).unwrap_or_else(|| panic!("`{line}` has no end"));
+
+        // Skip the content of a here-document.
+        if let Some((_, delimiter)) = line.split_once("<<'") {
+            let delimiter = delimiter.trim_end_matches('\'');
+            let is_terminated = lines.any(|content| content == delimiter);
+            assert!(is_terminated, "`{line}` has no end");
         }
     }
     commands
 }
 
 fn simple_commands(line: &str) -> Vec<Vec<String>> {
-    let (mut commands, mut word, mut quote) = (vec![Vec::new()], None::<String>, None);
+    let mut commands = Vec::new();
+    let mut words = Vec::new();
+    let mut word: Option<String> = None;
+    let mut open_quote = None;
+
+    // The extra space ends the last word.
     for char in line.chars().chain([' ']) {
-        match (quote, char) {
-            (Some(open), _) if char == open => quote = None,
+        match (open_quote, char) {
+            (Some(quote), _) if char == quote => open_quote = None,
             (None, '\'' | '"') => {
-                quote = Some(char);
+                open_quote = Some(char);
+                // Even empty quotes are a word.
                 word.get_or_insert_default();
             }
             (None, '#') if word.is_none() => break,
             (None, ' ' | '&' | '|' | ';' | '<' | '>') => {
-                commands.last_mut().unwrap().extend(word.take());
+                if let Some(word) = word.take() {
+                    words.push(word);
+                }
                 match char {
                     ' ' => {}
-                    '<' | '>' => commands.last_mut().unwrap().push(char.to_string()),
-                    _ => commands.push(Vec::new()),
+                    '<' | '>' => words.push(char.to_string()),
+                    _ => commands.push(std::mem::take(&mut words)),
                 }
             }
             _ => word.get_or_insert_default().push(char),
         }
     }
+    commands.push(words);
+
     // A redirection ends the arguments in every command here.
-    let arguments = |words: Vec<String>| words.into_iter().take_while(|word| word != "<" && word != ">");
-    commands.into_iter().map(|words| arguments(words).collect()).collect()
+    for words in &mut commands {
+        if let Some(redirection) = words.iter().position(|word| word == "<" || word == ">") {
+            words.truncate(redirection);
+        }
+    }
+    commands
 }
 
-/// Runs a `packetboat` command line in `folder`. Returns whether it succeeded, and its output.
-pub fn packetboat(words: &[String], folder: &Path) -> (bool, String) {
-    let output = Command::new(binary()).args(&words[1..]).current_dir(folder).output().unwrap();
+/// Runs a `packetboat` command line in `dir`. Returns whether it succeeded, and its output.
+pub fn packetboat(words: &[String], dir: &Path) -> (bool, String) {
+    let output = Command::new(binary()).args(&words[1..]).current_dir(dir).output().unwrap();
     let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
     (output.status.success(), text)
 }

@@ -10,8 +10,8 @@ use crate::process::Process;
 /// # Panics
 /// If it is not there.
 pub fn modules() -> PathBuf {
-    let own = Path::new(env!("CARGO_MANIFEST_DIR")).join("../target/node/node_modules");
-    let modules = std::env::var_os("PACKETBOAT_NODE_MODULES").map_or(own, PathBuf::from);
+    let default_path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../target/node/node_modules");
+    let modules = std::env::var_os("PACKETBOAT_NODE_MODULES").map_or(default_path, PathBuf::from);
     assert!(modules.is_dir(), "{} is not there: tests/run makes it", modules.display());
     modules
 }
@@ -24,6 +24,7 @@ pub fn browse(script: &str, arguments: &[&str]) {
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("fixtures/browser").join(script);
     let mut command: Command = Process::command("/usr/bin/node");
     command.arg(script).args(arguments).env("NODE_PATH", modules()).stdin(Stdio::null());
+
     let output = command.output().expect("Node.js is installed");
     assert!(
         output.status.success(),

@@ -38,10 +38,13 @@ pub fn helper(name: &str) -> PathBuf {
 
 /// The current profile's directory in `target/`. Tests and examples are in its subdirectories.
 fn profile_folder() -> PathBuf {
-    let this = std::env::current_exe().expect("a process knows its executable");
-    let is_profile =
-        |folder: &&Path| !["deps", "examples"].map(|it| Some(OsStr::new(it))).contains(&folder.file_name());
-    this.ancestors().skip(1).find(is_profile).expect("a test is built into target/").to_owned()
+    let executable = std::env::current_exe().expect("a process knows its executable");
+    executable
+        .ancestors()
+        .skip(1)
+        .find(|dir| !dir.ends_with("deps") && !dir.ends_with("examples"))
+        .expect("a test is built into target/")
+        .to_owned()
 }
 
 /// Runs a command, such as `packetboat topology check FILE`, to completion.
@@ -53,14 +56,15 @@ pub fn command<S: AsRef<OsStr>>(arguments: &[S]) -> Output {
 pub fn piped(arguments: &[&str], input: &[u8]) -> Output {
     let mut command = Command::new(binary());
     command.args(arguments).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+
     let mut child = command.spawn().unwrap();
     child.stdin.take().unwrap().write_all(input).unwrap();
     child.wait_with_output().unwrap()
 }
 
 /// Sends one metric with `packetboat emit` and the extra `flags`.
-pub fn emit_one(to: &str, flags: &[&str]) -> Output {
-    command(&[&["emit", "--to", to, "--timeout", "1m"], flags, &["a", "1"]].concat())
+pub fn emit_one(destination: &str, flags: &[&str]) -> Output {
+    command(&[&["emit", "--to", destination, "--timeout", "1m"], flags, &["a", "1"]].concat())
 }
 
 /// The output of a command as text.
@@ -132,6 +136,7 @@ impl Packetboat {
         let mut arguments: Vec<String> = arguments.iter().map(|&argument| argument.to_owned()).collect();
         let log = scratch.path().join(format!("{}.log", arguments[..2].join("-")));
         arguments.extend(["-t".to_owned(), topology.display().to_string()]);
+
         let wrapper: Vec<String> = wrapper.iter().map(|&word| word.to_owned()).collect();
         let process = spawn(binary, &wrapper, &arguments, &log);
         Self { process, binary: binary.to_owned(), arguments, wrapper, http, log }
@@ -165,19 +170,19 @@ impl Packetboat {
         });
     }
 
-    /// kill -9.
+    /// Sends SIGKILL and waits for the process to exit.
     pub fn kill(&mut self) {
         self.process.kill();
     }
 
-    /// Sends SIGTERM and waits up to `limit` for the process to exit.
-    pub fn terminate(&mut self, limit: Duration) -> ExitStatus {
-        self.process.terminate(limit)
+    /// Sends SIGTERM and waits up to `timeout` for the process to exit.
+    pub fn terminate(&mut self, timeout: Duration) -> ExitStatus {
+        self.process.terminate(timeout)
     }
 
-    /// Waits up to `limit` for the process to exit.
-    pub fn wait(&mut self, limit: Duration) -> ExitStatus {
-        self.process.wait(limit)
+    /// Waits up to `timeout` for the process to exit.
+    pub fn wait(&mut self, timeout: Duration) -> ExitStatus {
+        self.process.wait(timeout)
     }
 
     /// Sends any other signal.
@@ -205,11 +210,12 @@ impl Packetboat {
             .http_status_as_error(false)
             .build()
             .new_agent();
+
         let mut response = agent.get(format!("http://{}{path}", self.http)).call()?;
         Ok((response.status().as_u16(), response.body_mut().read_to_string()?))
     }
 
-    /// `/status.json`.
+    /// Fetches `/status.json`.
     pub fn status(&self) -> serde_json::Value {
         let (status, body) = self.get("/status.json").expect("a live node answers");
         assert_eq!(status, 200, "{body}");
@@ -234,7 +240,7 @@ impl Packetboat {
         self.process.ended().is_none()
     }
 
-    /// `/metrics`.
+    /// Scrapes `/metrics`.
     pub fn metrics(&self) -> Metrics {
         let (status, body) = self.get("/metrics").expect("a live node answers");
         assert_eq!(status, 200, "{body}");
@@ -244,16 +250,18 @@ impl Packetboat {
 
 fn spawn(binary: &Path, wrapper: &[String], arguments: &[String], log: &Path) -> Process {
     let name = arguments[..2].join(" ");
+
     // Set a parent-death signal on the binary too, so that it cannot outlive the wrapper.
-    let own = Process::command(binary);
+    let binary_command = Process::command(binary);
     let mut command = match wrapper.split_first() {
-        None => own,
+        None => binary_command,
         Some((wrapper, words)) => {
             let mut command = Process::command(wrapper);
-            command.args(words).arg(own.get_program()).args(own.get_args());
+            command.args(words).arg(binary_command.get_program()).args(binary_command.get_args());
             command
         }
     };
+
     Process::spawn(&name, command.args(arguments), log)
 }
 
@@ -267,12 +275,16 @@ impl Metrics {
     /// # Panics
     /// If the text has another format.
     pub fn parse(text: &str) -> Self {
-        let samples = text.lines().filter(|line| !line.is_empty() && !line.starts_with('#'));
-        let sample = |line: &str| {
-            let (series, value) = line.rsplit_once(' ')?;
-            Some((series.to_owned(), value.parse().ok()?))
-        };
-        Self(samples.map(|line| sample(line).unwrap_or_else(|| panic!("not a sample: {line}"))).collect())
+        let mut samples = BTreeMap::new();
+        for line in text.lines() {
+            if line.is_empty() || line.starts_with('#') {
+                continue;
+            }
+
+            let (series, value) = parse_sample(line).unwrap_or_else(|| panic!("not a sample: {line}"));
+            samples.insert(series.to_owned(), value);
+        }
+        Self(samples)
     }
 
     /// The value of a series, which is given as `/metrics` writes it, such as `packetboat_link_up{to="eu"}`.
@@ -282,9 +294,19 @@ impl Metrics {
 
     /// The sum over all series of this name; `None` if there is none.
     pub fn sum(&self, name: &str) -> Option<f64> {
-        let of_name = |series: &&String| series.split('{').next() == Some(name);
-        let values: Vec<f64> =
-            self.0.iter().filter(|(series, _)| of_name(series)).map(|(_, value)| *value).collect();
-        (!values.is_empty()).then(|| values.iter().sum())
+        let values: Vec<f64> = self
+            .0
+            .iter()
+            .filter(|(series, _)| series.split('{').next() == Some(name))
+            .map(|(_, value)| *value)
+            .collect();
+
+        if values.is_empty() { None } else { Some(values.iter().sum()) }
     }
+}
+
+/// Splits a line of Prometheus' text format into its series and its value.
+fn parse_sample(line: &str) -> Option<(&str, f64)> {
+    let (series, value) = line.rsplit_once(' ')?;
+    Some((series, value.parse().ok()?))
 }

@@ -66,12 +66,10 @@ impl Points {
     pub fn point(&self, number: usize) -> Point {
         let second = i64::try_from(number / self.names).expect("fewer points than that");
         let host = number % self.names;
+        let suffix = self.noise.get(host).map_or("", String::as_str);
+
         Point {
-            name: format!(
-                "{}.host{host:04}.load{}",
-                self.prefix,
-                self.noise.get(host).map_or("", String::as_str)
-            ),
+            name: format!("{}.host{host:04}.load{suffix}", self.prefix),
             value: number.to_string(),
             timestamp: self.first_timestamp + second,
         }
@@ -92,10 +90,18 @@ impl Points {
 /// whisper.
 fn noise(host: usize, bytes: usize) -> String {
     const LETTERS: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
+    const DOT_INTERVAL: usize = 199;
+
     let mut random = fastrand::Rng::with_seed(host as u64);
-    (1..=bytes)
-        .map(|at| if at % 199 == 0 { '.' } else { char::from(LETTERS[random.usize(..LETTERS.len())]) })
-        .collect()
+    let mut text = String::with_capacity(bytes);
+    for position in 1..=bytes {
+        if position % DOT_INTERVAL == 0 {
+            text.push('.');
+        } else {
+            text.push(char::from(LETTERS[random.usize(..LETTERS.len())]));
+        }
+    }
+    text
 }
 
 /// The system time, in seconds since the Unix epoch.

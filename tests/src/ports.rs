@@ -14,6 +14,12 @@ use rustix::process::getuid;
 use crate::wait::until;
 
 const LOWEST: u16 = 10_000;
+/// The first ephemeral port in Linux's default configuration.
+const DEFAULT_EPHEMERAL_START: u16 = 32_768;
+/// The ports below the configured ephemeral range are used only if there are more than this many.
+const MIN_PORT_COUNT: u16 = 1000;
+/// Processes with consecutive IDs start their search this many ports apart.
+const PORTS_PER_PROCESS: u32 = 37;
 const BIND_LIMIT: Duration = Duration::from_secs(5);
 const LOCKS: &str = "packetboat-ports";
 
@@ -32,7 +38,9 @@ impl Port {
     pub fn free() -> Self {
         let range = outside_the_kernels_range();
         let span = range.end - range.start;
-        let first = u16::try_from(std::process::id() * 37 % u32::from(span)).expect("less than a u16");
+        let first =
+            u16::try_from(std::process::id() * PORTS_PER_PROCESS % u32::from(span)).expect("less than a u16");
+
         (0..span)
             .map(|step| range.start + (first + step) % span)
             .find_map(Self::take)
@@ -40,10 +48,12 @@ impl Port {
     }
 
     fn take(number: u16) -> Option<Self> {
-        let folder = std::env::temp_dir().join(format!("{LOCKS}-{}", getuid().as_raw()));
-        std::fs::create_dir_all(&folder).expect("the folder of port locks can be made");
-        let lock = File::create(folder.join(number.to_string())).expect("a port lock can be made");
+        let lock_dir = std::env::temp_dir().join(format!("{LOCKS}-{}", getuid().as_raw()));
+        std::fs::create_dir_all(&lock_dir).expect("the folder of port locks can be made");
+        let lock = File::create(lock_dir.join(number.to_string())).expect("a port lock can be made");
         lock.try_lock().ok()?;
+
+        // Other programs know nothing of the lock, and may be using the port.
         TcpListener::bind((Ipv4Addr::LOCALHOST, number)).ok()?;
         UdpSocket::bind((Ipv4Addr::LOCALHOST, number)).ok()?;
         Some(Self { number, _lock: lock })
@@ -67,10 +77,11 @@ impl Port {
 }
 
 fn outside_the_kernels_range() -> Range<u16> {
-    let kernels = std::fs::read_to_string("/proc/sys/net/ipv4/ip_local_port_range").unwrap_or_default();
-    let lowest_of_kernel = kernels.split_whitespace().next().and_then(|low| low.parse().ok());
-    match lowest_of_kernel {
-        Some(low) if low > LOWEST + 1000 => LOWEST..low,
-        _ => LOWEST..32_768,
+    let ephemeral_range =
+        std::fs::read_to_string("/proc/sys/net/ipv4/ip_local_port_range").unwrap_or_default();
+    let ephemeral_start = ephemeral_range.split_whitespace().next().and_then(|port| port.parse().ok());
+    match ephemeral_start {
+        Some(start) if start > LOWEST + MIN_PORT_COUNT => LOWEST..start,
+        _ => LOWEST..DEFAULT_EPHEMERAL_START,
     }
 }

@@ -32,12 +32,13 @@ impl Process {
 
     /// Starts `command` and appends its output to `log`.
     pub fn spawn(name: &str, command: &mut Command, log: &Path) -> Self {
-        let output = File::options().create(true).append(true).open(log).expect("a log can be opened");
-        let errors = output.try_clone().expect("a file handle can be cloned");
+        let stdout = File::options().create(true).append(true).open(log).expect("a log can be opened");
+        let stderr = stdout.try_clone().expect("a file handle can be cloned");
+
         let child = command
             .stdin(Stdio::null())
-            .stdout(output)
-            .stderr(errors)
+            .stdout(stdout)
+            .stderr(stderr)
             .spawn()
             .expect("setpriv of util-linux is there");
         Self { name: name.to_owned(), child, log: log.to_owned() }
@@ -77,25 +78,26 @@ impl Process {
         self.child.wait().expect("a child can be waited for");
     }
 
-    /// Sends SIGTERM and waits up to `limit` for the process to exit.
-    pub fn terminate(&mut self, limit: Duration) -> ExitStatus {
+    /// Sends SIGTERM and waits up to `timeout` for the process to exit.
+    pub fn terminate(&mut self, timeout: Duration) -> ExitStatus {
         self.signal(Signal::TERM);
-        self.wait(limit)
+        self.wait(timeout)
     }
 
-    /// Waits up to `limit` for the process to exit.
-    pub fn wait(&mut self, limit: Duration) -> ExitStatus {
-        let what = format!("the end of {}", self.name);
-        until(limit, &what, || self.ended().ok_or("still running"))
+    /// Waits up to `timeout` for the process to exit.
+    pub fn wait(&mut self, timeout: Duration) -> ExitStatus {
+        let description = format!("the end of {}", self.name);
+        until(timeout, &description, || self.ended().ok_or("still running"))
     }
 
     fn show_log(&self) {
         let log = self.log();
         let lines: Vec<&str> = log.lines().collect();
         let tail = &lines[lines.len().saturating_sub(LOG_LINES_SHOWN)..];
-        let shown = format!("---- {} ({})\n{}\n", self.name, self.log.display(), tail.join("\n"));
+
+        let report = format!("---- {} ({})\n{}\n", self.name, self.log.display(), tail.join("\n"));
         // A failure to write to stderr cannot be reported.
-        std::io::stderr().write_all(shown.as_bytes()).ok();
+        std::io::stderr().write_all(report.as_bytes()).ok();
     }
 }
 

@@ -31,17 +31,18 @@ impl Part {
         }
     }
 
-    /// Resolves a path inside this part.
+    /// Resolves a path inside this bundle.
     ///
     /// # Panics
-    /// If the part is missing or excluded.
-    pub(crate) fn path(self, inside: &str) -> PathBuf {
+    /// If the bundle is missing or excluded.
+    pub(crate) fn path(self, relative_path: &str) -> PathBuf {
         let name = self.name();
         assert!(
             !self.is_excluded(),
             "this test lacks the attribute #[cfg_attr(without = \"{name}\", ignore)]"
         );
-        let path = Path::new(FOLDER).join(name).join(inside);
+
+        let path = Path::new(FOLDER).join(name).join(relative_path);
         assert!(path.exists(), "{} is missing; tests/run installs it", path.display());
         path
     }
@@ -51,7 +52,7 @@ impl Part {
         !self.is_excluded() && Path::new(FOLDER).join(self.name()).exists()
     }
 
-    /// Whether this test run excludes the part, see `build.rs`.
+    /// Whether this test run excludes the bundle, see `build.rs`.
     fn is_excluded(self) -> bool {
         option_env!("PACKETBOAT_WITHOUT")
             .is_some_and(|names| names.split_whitespace().any(|name| name == self.name()))
@@ -69,8 +70,8 @@ pub fn java_agent() -> PathBuf {
 }
 
 /// The path of a file installed from Debian testing, such as `usr/bin/vmagent`.
-pub fn of_testing(inside: &str) -> PathBuf {
-    Part::Testing.path(inside)
+pub fn of_testing(relative_path: &str) -> PathBuf {
+    Part::Testing.path(relative_path)
 }
 
 /// The version of an installed Debian package.

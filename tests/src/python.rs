@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 /// # Panics
 /// If there is none.
 pub fn python() -> PathBuf {
-    let own = Path::new(env!("CARGO_MANIFEST_DIR")).join("../target/python/bin/python");
-    let python = std::env::var_os("PACKETBOAT_PYTHON").map_or(own, PathBuf::from);
+    let default_path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../target/python/bin/python");
+    let python = std::env::var_os("PACKETBOAT_PYTHON").map_or(default_path, PathBuf::from);
     assert!(python.is_file(), "{} is not there: tests/run makes it", python.display());
     python
 }

@@ -12,11 +12,11 @@ pub struct Scratch(Option<TempDir>);
 impl Scratch {
     /// Creates a directory whose name contains `name`.
     pub fn new(name: &str) -> Self {
-        let folder = tempfile::Builder::new()
+        let dir = tempfile::Builder::new()
             .prefix(&format!("packetboat-{name}-"))
             .tempdir()
             .expect("a temporary folder can be made");
-        Self(Some(folder))
+        Self(Some(dir))
     }
 
     /// Its path.
@@ -34,11 +34,11 @@ impl Scratch {
 
 impl Drop for Scratch {
     fn drop(&mut self) {
-        let Some(folder) = self.0.take() else { return };
+        let Some(dir) = self.0.take() else { return };
         if std::thread::panicking() {
-            let kept = folder.keep();
+            let kept_path = dir.keep();
             // A failure to write to stderr cannot be reported.
-            writeln!(std::io::stderr(), "kept for a look: {}", kept.display()).ok();
+            writeln!(std::io::stderr(), "kept for a look: {}", kept_path.display()).ok();
         }
     }
 }

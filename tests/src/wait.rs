@@ -10,36 +10,41 @@ const BACKOFF_MAX: Duration = Duration::from_millis(250);
 /// Calls `probe` until it returns `Ok`, and returns the value. An `Err` describes the observed state.
 ///
 /// # Panics
-/// After `limit`. The message contains `what` and the last `Err`.
+/// After `timeout`. The message contains `description` and the last `Err`.
 #[track_caller]
-pub fn until<T, E: Display>(limit: Duration, what: &str, probe: impl FnMut() -> Result<T, E>) -> T {
-    until_every(BETWEEN_PROBES, limit, what, probe)
+pub fn until<T, E: Display>(timeout: Duration, description: &str, probe: impl FnMut() -> Result<T, E>) -> T {
+    until_every(BETWEEN_PROBES, timeout, description, probe)
 }
 
-/// Like [`until`], with a longer `pause` for a probe that is expensive.
+/// Like [`until`], with a longer `interval` for a probe that is expensive.
 ///
 /// # Panics
-/// After `limit`.
+/// After `timeout`.
 #[track_caller]
 pub fn until_every<T, E: Display>(
-    pause: Duration,
-    limit: Duration,
-    what: &str,
+    interval: Duration,
+    timeout: Duration,
+    description: &str,
     mut probe: impl FnMut() -> Result<T, E>,
 ) -> T {
-    let began = Instant::now();
+    let start = Instant::now();
     loop {
-        match probe() {
-            Ok(found) => return found,
-            Err(seen) if began.elapsed() >= limit => {
-                panic!("waited {limit:?} in vain for {what}; last seen: {seen}")
-            }
-            Err(_) => std::thread::sleep(pause.max(BACKOFF_MAX.min(began.elapsed() / 10))),
-        }
+        let state = match probe() {
+            Ok(value) => return value,
+            Err(state) => state,
+        };
+        assert!(
+            start.elapsed() < timeout,
+            "waited {timeout:?} in vain for {description}; last seen: {state}"
+        );
+
+        // The longer the wait has lasted, the less a slightly late result matters.
+        let backoff = BACKOFF_MAX.min(start.elapsed() / 10);
+        std::thread::sleep(interval.max(backoff));
     }
 }
 
-/// Turns a condition into a result for a probe of [`until`]. The error is what was `seen` instead.
-pub fn when<S>(done: bool, seen: S) -> Result<(), S> {
-    if done { Ok(()) } else { Err(seen) }
+/// Turns a condition into a result for a probe of [`until`]. The error is the state that was observed instead.
+pub fn when<S>(condition: bool, observed_state: S) -> Result<(), S> {
+    if condition { Ok(()) } else { Err(observed_state) }
 }

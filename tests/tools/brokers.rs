@@ -19,49 +19,56 @@ fn main() -> anyhow::Result<()> {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     match arguments.iter().map(String::as_str).collect::<Vec<_>>()[..] {
         [] => start_keeper(),
-        [KEEP, process] => keep_for(process.parse()?),
+        [KEEP, pid] => keep_for(pid.parse()?),
         _ => bail!("usage: brokers, as a setup script of nextest"),
     }
 }
 
 /// Starts a background process that runs the brokers, and waits until they are ready.
 fn start_keeper() -> anyhow::Result<()> {
-    let variables =
+    let env_path =
         std::env::var_os("NEXTEST_ENV").context("NEXTEST_ENV is not set: nextest is to call this")?;
-    let mut variables = File::options().append(true).open(variables)?;
-    let log = std::env::temp_dir().join(format!("packetboat-brokers-{}.log", std::process::id()));
-    let mut keeper = Command::new(std::env::current_exe()?)
+    let mut env_file = File::options().append(true).open(env_path)?;
+
+    let log_path = std::env::temp_dir().join(format!("packetboat-brokers-{}.log", std::process::id()));
+    let mut supervisor = Command::new(std::env::current_exe()?)
         .args([KEEP, &parent_id().to_string()])
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
-        .stderr(File::create(&log)?)
+        .stderr(File::create(&log_path)?)
         .spawn()?;
-    let output = keeper.stdout.take().context("its output is a pipe")?;
+
+    let output = supervisor.stdout.take().context("its output is a pipe")?;
     for line in BufReader::new(output).lines() {
         let line = line?;
         if line == READY {
-            std::fs::remove_file(log)?;
+            std::fs::remove_file(log_path)?;
             return Ok(());
         }
-        writeln!(variables, "{line}")?;
+        writeln!(env_file, "{line}")?;
     }
-    let status = keeper.wait()?;
-    let log = std::fs::read_to_string(log)?;
+
+    let status = supervisor.wait()?;
+    let log = std::fs::read_to_string(log_path)?;
     bail!("the brokers did not start ({status}):\n{log}")
 }
 
-/// Runs the brokers until `process` exits.
-fn keep_for(process: i32) -> anyhow::Result<()> {
-    let process = Pid::from_raw(process).context("0 is no process")?;
-    let test_run = pidfd_open(process, PidfdFlags::empty())?;
-    let installed = Kind::all().into_iter().filter(|kind| kind.is_installed());
-    let mut brokers: Vec<Broker> = installed.map(Broker::launch).collect();
+/// Runs the brokers until `pid` exits.
+fn keep_for(pid: i32) -> anyhow::Result<()> {
+    let pid = Pid::from_raw(pid).context("0 is no process")?;
+    let test_run = pidfd_open(pid, PidfdFlags::empty())?;
+
+    let installed_kinds = Kind::all().into_iter().filter(|kind| kind.is_installed());
+    let mut brokers: Vec<Broker> = installed_kinds.map(Broker::launch).collect();
+
     let mut output = std::io::stdout();
     for broker in &mut brokers {
         broker.ready();
         writeln!(output, "{}={}", broker.kind().variable(), broker.address())?;
     }
     writeln!(output, "{READY}")?;
+
+    // A pidfd becomes readable when its process exits.
     poll(&mut [PollFd::new(&test_run, PollFlags::IN)], None)?;
     Ok(())
 }

@@ -15,6 +15,7 @@ fn main() -> anyhow::Result<()> {
     let [port, dir, synchronous] = &arguments[..] else {
         bail!("usage: committer PORT DIR FULL|NORMAL");
     };
+
     let db = Connection::open(PathBuf::from(dir).join("spool.db"))?;
     db.pragma_update(None, "journal_mode", "WAL")?;
     db.pragma_update(None, "synchronous", synchronous)?;
@@ -23,6 +24,7 @@ fn main() -> anyhow::Result<()> {
     let (stream, _) = TcpListener::bind((Ipv4Addr::LOCALHOST, port.parse()?))?.accept()?;
     let (mut session, _connect) = Stomp::accept(stream)?;
     session.write("CONNECTED", &[("version", "1.2")], b"")?;
+
     loop {
         let frame = session.read().context("the session broke")?;
         if frame.command == "SEND" {

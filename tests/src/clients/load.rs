@@ -22,13 +22,15 @@ const FAILOVER_LIMIT: Duration = Duration::from_secs(300);
 ///
 /// # Errors
 /// If there is no receipt. The receiver may have accepted any of the points, or none.
-pub fn plaintext(to: SocketAddr, points: &Points, numbers: Range<usize>) -> io::Result<()> {
-    let mut stream = TcpStream::connect(to)?;
+pub fn plaintext(address: SocketAddr, points: &Points, numbers: Range<usize>) -> io::Result<()> {
+    let mut stream = TcpStream::connect(address)?;
     stream.set_read_timeout(Some(ANSWER_LIMIT))?;
     stream.set_write_timeout(Some(ANSWER_LIMIT))?;
-    for part in parts(numbers, LINES_PER_WRITE) {
-        stream.write_all(points.lines(part).as_bytes())?;
+
+    for chunk in parts(numbers, LINES_PER_WRITE) {
+        stream.write_all(points.lines(chunk).as_bytes())?;
     }
+
     stream.shutdown(Shutdown::Write)?;
     match stream.read(&mut [0; 64])? {
         0 => Ok(()),
@@ -41,14 +43,15 @@ pub fn plaintext(to: SocketAddr, points: &Points, numbers: Range<usize>) -> io::
 ///
 /// # Errors
 /// If a part has no receipt.
-pub fn plaintext_across(to: SocketAddr, points: &Points, fault: impl FnOnce()) -> io::Result<()> {
+pub fn plaintext_across(address: SocketAddr, points: &Points, fault: impl FnOnce()) -> io::Result<()> {
     let last_quarter = points.count() / 4 * 3;
     std::thread::scope(|scope| {
-        let producer = scope.spawn(|| plaintext(to, points, 0..last_quarter));
+        let producer = scope.spawn(|| plaintext(address, points, 0..last_quarter));
         fault();
         producer.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
     })?;
-    plaintext(to, points, last_quarter..points.count())
+
+    plaintext(address, points, last_quarter..points.count())
 }
 
 /// A STOMP producer that pipelines: many SENDs are in flight, each with its own receipt.
@@ -88,10 +91,13 @@ impl StompLoad {
         numbers: Range<usize>,
         progress: &AtomicUsize,
     ) -> Receipted {
-        let mut receipted = Receipted::default();
-        let sent = session.and_then(|session| self.send(session, points, numbers, progress, &mut receipted));
-        receipted.broken = sent.err();
-        receipted
+        let mut outcome = Receipted::default();
+        let result = match session {
+            Ok(session) => self.send(session, points, numbers, progress, &mut outcome),
+            Err(error) => Err(error),
+        };
+        outcome.broken = result.err();
+        outcome
     }
 
     /// Sends the points with client-side failover. After each failed session, it moves to the next of `addresses` and
@@ -103,22 +109,28 @@ impl StompLoad {
         numbers: Range<usize>,
         progress: &AtomicUsize,
     ) -> usize {
-        let (mut next, mut losses) = (numbers.start, 0);
+        let mut next = numbers.start;
+        let mut failovers = 0;
+
         until(FAILOVER_LIMIT, "a receipt for every point", || {
-            let session = Stomp::connect(addresses[losses % addresses.len()], &[]);
-            let mut receipted = self.run(session, points, next..numbers.end, progress);
-            receipted.ranges.sort_unstable_by_key(|range| range.start);
-            for range in &receipted.ranges {
-                // The points after a gap are sent again, even if they have a receipt.
+            let session = Stomp::connect(addresses[failovers % addresses.len()], &[]);
+            let mut outcome = self.run(session, points, next..numbers.end, progress);
+
+            // The points after a gap are sent again, even if they have a receipt.
+            outcome.ranges.sort_unstable_by_key(|range| range.start);
+            for range in &outcome.ranges {
                 if range.start == next {
                     next = range.end;
                 }
             }
-            let done = next == numbers.end;
-            losses += usize::from(!done);
-            when(done, format!("{next} of {}: {:?}", numbers.end, receipted.broken))
+
+            let is_done = next == numbers.end;
+            if !is_done {
+                failovers += 1;
+            }
+            when(is_done, format!("{next} of {}: {:?}", numbers.end, outcome.broken))
         });
-        losses
+        failovers
     }
 
     fn send(
@@ -127,38 +139,50 @@ impl StompLoad {
         points: &Points,
         numbers: Range<usize>,
         progress: &AtomicUsize,
-        receipted: &mut Receipted,
+        outcome: &mut Receipted,
     ) -> io::Result<()> {
-        let mut open = VecDeque::new();
-        for part in parts(numbers, self.lines_per_send) {
-            if open.len() >= self.window {
-                take_receipt(&mut session, &mut open, progress, receipted)?;
+        let mut in_flight = VecDeque::new();
+        for chunk in parts(numbers, self.lines_per_send) {
+            if in_flight.len() >= self.window {
+                take_receipt(&mut session, &mut in_flight, progress, outcome)?;
             }
-            let id = format!("{}-{}", part.start, part.end);
+
+            let id = format!("{}-{}", chunk.start, chunk.end);
             let destination = ("destination", self.destination.as_str());
             let headers = [destination, TO_A_QUEUE, ("persistent", "true"), ("receipt", &id)];
-            session.write("SEND", &headers, points.lines(part.clone()).as_bytes())?;
-            open.push_back((id, part));
+            session.write("SEND", &headers, points.lines(chunk.clone()).as_bytes())?;
+            in_flight.push_back(PendingSend { receipt_id: id, numbers: chunk });
         }
-        while !open.is_empty() {
-            take_receipt(&mut session, &mut open, progress, receipted)?;
+
+        while !in_flight.is_empty() {
+            take_receipt(&mut session, &mut in_flight, progress, outcome)?;
         }
         session.disconnect()
     }
 }
 
+/// A SEND that awaits its receipt.
+struct PendingSend {
+    receipt_id: String,
+    /// The numbers of its points.
+    numbers: Range<usize>,
+}
+
+/// Reads one receipt, and moves its points from `in_flight` to `outcome`.
 fn take_receipt(
     session: &mut Stomp,
-    open: &mut VecDeque<(String, Range<usize>)>,
+    in_flight: &mut VecDeque<PendingSend>,
     progress: &AtomicUsize,
-    receipted: &mut Receipted,
+    outcome: &mut Receipted,
 ) -> io::Result<()> {
     let id = session.read_receipt()?;
-    let place = open.iter().position(|(expected, _)| *expected == id);
-    let unknown = || io::Error::other(format!("a receipt for {id}, which is not open"));
-    let (_, part) = place.and_then(|place| open.remove(place)).ok_or_else(unknown)?;
-    progress.fetch_add(part.len(), Ordering::SeqCst);
-    receipted.ranges.push(part);
+    let index = in_flight.iter().position(|send| send.receipt_id == id);
+    let Some(send) = index.and_then(|index| in_flight.remove(index)) else {
+        return Err(io::Error::other(format!("a receipt for {id}, which is not open")));
+    };
+
+    progress.fetch_add(send.numbers.len(), Ordering::SeqCst);
+    outcome.ranges.push(send.numbers);
     Ok(())
 }
 
@@ -168,8 +192,8 @@ fn parts(numbers: Range<usize>, size: usize) -> impl Iterator<Item = Range<usize
 }
 
 /// Sends Graphite lines over TCP, and waits until they are on disk.
-pub fn send(to: SocketAddr, lines: &str) {
-    let mut stream = TcpStream::connect(to).unwrap();
+pub fn send(address: SocketAddr, lines: &str) {
+    let mut stream = TcpStream::connect(address).unwrap();
     stream.write_all(lines.as_bytes()).unwrap();
     stream.shutdown(Shutdown::Write).unwrap();
     assert_eq!(stream.read(&mut [0]).unwrap(), 0);

@@ -21,8 +21,10 @@ pub fn recipe(heading: &str, agent: &NodeFixture) -> String {
     let (_, section) = PAGE.split_once(&format!("\n### {heading}\n")).expect("the page has this heading");
     let (_, file) = section.split_once("<<'EOF'\n").expect("the recipe writes a file");
     let (text, _) = file.split_once("EOF\n").expect("the file ends");
-    let ports = [("2003", agent.graphite()), ("61613", agent.stomp())];
-    ports.iter().fold(text.to_owned(), |text, (port, own)| text.replace(port, &own.port().to_string()))
+
+    let graphite_port = agent.graphite().port().to_string();
+    let stomp_port = agent.stomp().port().to_string();
+    text.replace("2003", &graphite_port).replace("61613", &stomp_port)
 }
 
 /// Starts collectd, which accepts values on `collectd.sock` in the scratch directory.
@@ -33,6 +35,7 @@ pub fn collectd(recipe: &str, scratch: &Scratch) -> Process {
          SocketFile \"{dir}/collectd.sock\"\n</Plugin>\n{recipe}"
     );
     let config = scratch.write("collectd.conf", &text);
+
     start("collectd", "/usr/sbin/collectd", &["-f", "-C", &config.display().to_string()], scratch)
 }
 
@@ -46,6 +49,7 @@ pub fn carbon_relay(recipe: &str, port: &Port, scratch: &Scratch) -> Process {
     );
     let config = scratch.write("carbon.conf", &text).display().to_string();
     scratch.write("storage-schemas.conf", "");
+
     let pid = format!("{dir}/relay.pid");
     let arguments =
         ["/usr/bin/carbon-relay", "--config", &config, "--instance", "packetboat", "--pidfile", &pid];
@@ -54,8 +58,10 @@ pub fn carbon_relay(recipe: &str, port: &Port, scratch: &Scratch) -> Process {
 
 /// Starts statsd, which accepts metrics on UDP `port` and flushes every second.
 pub fn statsd(recipe: &str, port: &Port, management: &Port, scratch: &Scratch) -> Process {
-    let own = format!("{{ port: {}, mgmt_port: {}, flushInterval: 1000,", port.number(), management.number());
-    let config = scratch.write("statsd.js", &recipe.replacen('{', &own, 1)).display().to_string();
+    let settings =
+        format!("{{ port: {}, mgmt_port: {}, flushInterval: 1000,", port.number(), management.number());
+    let config = scratch.write("statsd.js", &recipe.replacen('{', &settings, 1)).display().to_string();
+
     let program = crate::node_js::modules().join("statsd/bin/statsd").display().to_string();
     start("statsd", "/usr/bin/node", &[&program, &config], scratch)
 }
@@ -65,6 +71,7 @@ pub fn syslog_ng(recipe: &str, scratch: &Scratch) -> Process {
     let dir = scratch.path().display();
     let text = format!("@version: 3.38\nsource s_src {{ unix-dgram(\"{dir}/log.sock\"); }};\n{recipe}");
     let config = scratch.write("syslog-ng.conf", &text).display().to_string();
+
     let [persist, pid, control] = ["persist", "pid", "ctl"].map(|name| format!("{dir}/syslog-ng.{name}"));
     let arguments = ["-F", "--no-caps", "-f", &config, "-R", &persist, "-p", &pid, "-c", &control];
     start("syslog-ng", "/usr/sbin/syslog-ng", &arguments, scratch)
@@ -87,17 +94,20 @@ impl Icinga {
              object Host \"web1\" {{\n  check_command = \"probe\"\n  check_interval = 1s\n}}\n{recipe}"
         );
         let config = scratch.write("icinga2.conf", &text).display().to_string();
-        let folders = ["DataDir", "LogDir", "CacheDir", "SpoolDir", "InitRunDir"];
-        let mut own: Vec<String> =
-            folders.iter().map(|folder| format!("-DConfiguration.{folder}={dir}")).collect();
+
+        let mut overrides = Vec::new();
+        for key in ["DataDir", "LogDir", "CacheDir", "SpoolDir", "InitRunDir"] {
+            overrides.push(format!("-DConfiguration.{key}={dir}"));
+        }
         // By default, Icinga switches to a user that cannot read the test directory.
-        own.extend([("User", "-un"), ("Group", "-gn")].map(|(kind, option)| {
+        for (kind, option) in [("User", "-un"), ("Group", "-gn")] {
             let id = Command::new("id").arg(option).output().expect("id can be run").stdout;
-            format!("-DConfiguration.RunAs{kind}={}", String::from_utf8_lossy(&id).trim())
-        }));
-        own.push(format!("-DConfiguration.PidPath={dir}/icinga2.pid"));
+            overrides.push(format!("-DConfiguration.RunAs{kind}={}", String::from_utf8_lossy(&id).trim()));
+        }
+        overrides.push(format!("-DConfiguration.PidPath={dir}/icinga2.pid"));
+
         let mut arguments = vec!["daemon", "-c", &config];
-        arguments.extend(own.iter().map(String::as_str));
+        arguments.extend(overrides.iter().map(String::as_str));
         Self(start("icinga2", "/usr/sbin/icinga2", &arguments, scratch))
     }
 }

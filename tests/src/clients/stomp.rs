@@ -49,14 +49,16 @@ impl Stomp {
         stream.set_nodelay(true)?;
         stream.set_read_timeout(Some(CONNECT_LIMIT))?;
         let mut session = Self { stream: BufReader::new(stream), server: String::new() };
-        let fixed = [("accept-version", "1.2"), ("host", "/"), ("heart-beat", "0,0")];
-        session.write("CONNECT", &[headers, &fixed].concat(), b"")?;
-        let answer = session.read()?;
-        answer.header("server").unwrap_or_default().clone_into(&mut session.server);
+
+        let default_headers = [("accept-version", "1.2"), ("host", "/"), ("heart-beat", "0,0")];
+        session.write("CONNECT", &[headers, &default_headers].concat(), b"")?;
+
+        let response = session.read()?;
+        response.header("server").unwrap_or_default().clone_into(&mut session.server);
         session.stream.get_ref().set_read_timeout(Some(READ_LIMIT))?;
-        match answer.command.as_str() {
+        match response.command.as_str() {
             "CONNECTED" => Ok(session),
-            _ => Err(io::Error::other(format!("CONNECT was answered by {answer:?}"))),
+            _ => Err(io::Error::other(format!("CONNECT was answered by {response:?}"))),
         }
     }
 
@@ -69,6 +71,7 @@ impl Stomp {
     pub fn accept(stream: TcpStream) -> io::Result<(Self, Frame)> {
         stream.set_nodelay(true)?;
         let mut session = Self { stream: BufReader::new(stream), server: String::new() };
+
         let frame = session.read()?;
         match frame.command.as_str() {
             "CONNECT" | "STOMP" => Ok((session, frame)),
@@ -94,6 +97,7 @@ impl Stomp {
             writeln!(frame, "content-length:{}", body.len()).expect("a String takes all");
         }
         frame.push('\n');
+
         let mut bytes = frame.into_bytes();
         bytes.extend_from_slice(body);
         bytes.push(0);
@@ -111,6 +115,7 @@ impl Stomp {
                 break line;
             }
         };
+
         let mut headers = Vec::new();
         loop {
             let line = self.read_line()?;
@@ -119,8 +124,10 @@ impl Stomp {
             };
             headers.push((name.to_owned(), value.to_owned()));
         }
+
         let mut frame = Frame { command, headers, body: Vec::new() };
-        frame.body = self.read_body(frame.header("content-length").and_then(|length| length.parse().ok()))?;
+        let content_length = frame.header("content-length").and_then(|length| length.parse().ok());
+        frame.body = self.read_body(content_length)?;
         Ok(frame)
     }
 
@@ -143,8 +150,12 @@ impl Stomp {
                 body.resize(length + 1, 0);
                 self.stream.read_exact(&mut body)?;
             }
-            None => drop(self.stream.read_until(0, &mut body)?),
+            None => {
+                self.stream.read_until(0, &mut body)?;
+            }
         }
+
+        // Both branches have also read the terminating NUL.
         match body.pop() {
             Some(0) => Ok(body),
             _ => Err(io::ErrorKind::UnexpectedEof.into()),
@@ -164,7 +175,8 @@ impl Stomp {
     pub fn send(&mut self, destination: &str, body: &[u8]) -> io::Result<()> {
         let headers = [("destination", destination), TO_A_QUEUE, ("persistent", "true"), ("receipt", "sent")];
         self.write("SEND", &headers, body)?;
-        self.read_receipt().map(drop)
+        self.read_receipt()?;
+        Ok(())
     }
 
     /// Subscribes with `client-individual` and this prefetch.

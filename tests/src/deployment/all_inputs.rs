@@ -19,8 +19,8 @@ pub struct OpenAgent {
 }
 
 impl OpenAgent {
-    /// Starts it in `scratch`. `rest` holds further keys of the agent.
-    pub fn start(scratch: Scratch, rest: &[&str]) -> Self {
+    /// Starts it in `scratch`. `settings` holds further keys of the agent.
+    pub fn start(scratch: Scratch, settings: &[&str]) -> Self {
         let deployment = Deployment::with_scratch(scratch, &["edge"]);
         let post = Port::free();
 
@@ -31,7 +31,7 @@ impl OpenAgent {
         let topology = deployment
             .topology()
             .setting("queues: [billing, /queue/größe]")
-            .custom_agent(&entry, rest)
+            .custom_agent(&entry, settings)
             .write();
 
         let process = deployment.start_agent("edge", &topology);

@@ -116,19 +116,21 @@ impl Plan {
 
     /// Starts the consumers, and waits until all have subscribed.
     pub fn subscribe(self) -> Drain {
-        let drain = self.start();
-        drain.consumers.iter().for_each(Consumer::subscribed);
-        drain
+        let group = self.start();
+        for consumer in &group.consumers {
+            consumer.subscribed();
+        }
+        group
     }
 }
 
 impl Drain {
     /// Sends these points to the queue, a few lines per message, like any producer.
     pub fn fill(&self, points: &Points, numbers: Range<usize>) {
-        let load =
+        let producer =
             StompLoad { destination: self.queue.clone(), lines_per_send: LINES_A_MESSAGE, window: 100 };
-        let taken = load.run(Ok(self.broker.connect()), points, numbers, &AtomicUsize::new(0));
-        assert!(taken.broken.is_none(), "{taken:?}");
+        let outcome = producer.run(Ok(self.broker.connect()), points, numbers, &AtomicUsize::new(0));
+        assert!(outcome.broken.is_none(), "{outcome:?}");
     }
 
     /// Stops the consumers, and asserts that the queue contains no undelivered or unacknowledged messages.
@@ -136,11 +138,14 @@ impl Drain {
         for consumer in &mut self.consumers {
             assert!(consumer.process.terminate(LIMIT).success());
         }
+
+        // Any remaining message would be delivered before this one.
         let mut session = self.broker.connect();
         session.send(&self.queue, b"the last message").unwrap();
         session.subscribe(&self.queue, 10).unwrap();
         let message = session.message().unwrap();
         assert_eq!(message.text(), "the last message");
+
         session.ack(&message).unwrap();
         session.disconnect().unwrap();
     }
@@ -173,6 +178,7 @@ impl Consumer {
             let delivered = self.delivered();
             when(delivered == points.count(), delivered)
         });
+
         let ledger = self.sink.ledger();
         let comparison = ledger.compare(points, points.all());
         assert_eq!(comparison, Comparison::default());
@@ -183,6 +189,7 @@ impl Consumer {
     pub fn all_arrived(&self, points: &Points) {
         let ledger = self.sink.ledger();
         until(LIMIT, "every line", || when(ledger.distinct() == points.count(), ledger.distinct()));
+
         let comparison = ledger.compare(points, points.all());
         assert_eq!(comparison, Comparison { duplicates: comparison.duplicates, ..Comparison::default() });
         assert_eq!(ledger.bad(), [""; 0]);
@@ -198,6 +205,7 @@ impl Consumer {
         let dir = self.dead_letters.display().to_string();
         let output = command(&["spool", "dead-letters", "--json", "--dir", &dir]);
         assert!(output.status.success(), "{output:?}");
+
         let text = String::from_utf8(output.stdout).unwrap();
         text.lines().map(|line| serde_json::from_str(line).unwrap()).collect()
     }

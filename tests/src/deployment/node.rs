@@ -24,8 +24,7 @@ pub struct NodeFixture {
 impl NodeFixture {
     /// Reserves the ports of a node with this name.
     pub fn new(name: &str) -> Self {
-        let [stomp, graphite, http] = std::array::from_fn(|_| Port::free());
-        Self { name: name.to_owned(), stomp, graphite, http }
+        Self { name: name.to_owned(), stomp: Port::free(), graphite: Port::free(), http: Port::free() }
     }
 
     /// The agent's STOMP address.
@@ -43,9 +42,9 @@ impl NodeFixture {
         self.http.address()
     }
 
-    /// Its entry under `agents` in the topology. `rest` holds further keys, such as `forward: { to: eu }`.
-    pub fn entry(&self, scratch: &Scratch, rest: &[&str]) -> String {
-        self.default_entry(scratch).to_yaml(rest)
+    /// Its entry under `agents` in the topology. `settings` holds further keys, such as `forward: { to: eu }`.
+    pub fn entry(&self, scratch: &Scratch, settings: &[&str]) -> String {
+        self.default_entry(scratch).to_yaml(settings)
     }
 
     /// An entry with all three listeners, and a spool directory named after the agent.

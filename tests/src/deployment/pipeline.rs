@@ -47,8 +47,8 @@ impl WholeMesh {
         let deployment = Deployment::new(&format!("mesh-{kind}"), &["edge", CONSUMERS[0], CONSUMERS[1]]);
         let broker = Broker::shared(kind);
         let carbon = Carbon::start();
-        let flight = Arc::new(Flight::default());
-        let link = Proxy::watching(broker.address(), Arc::clone(&flight));
+        let in_flight = Arc::new(Flight::default());
+        let link = Proxy::watching(broker.address(), Arc::clone(&in_flight));
         let queue = fresh_queue("mesh");
 
         // One broker has two names: the agent reaches it over the link, and the consumers directly.
@@ -61,18 +61,29 @@ impl WholeMesh {
             .agent("edge", &[&format!("forward: {{ to: eu{separator}{link_settings} }}")]);
 
         let ledger = Arc::new(Ledger::default());
-        let mut ways = Vec::new();
+        let mut carbon_proxies = Vec::new();
         for name in CONSUMERS {
             let proxy = Proxy::counting(carbon.address(), Arc::clone(&ledger));
             topology =
                 topology.consumer(name, "eu-inside", &[&graphite_output(proxy.address()), "connections: 2"]);
-            ways.push(proxy);
+            carbon_proxies.push(proxy);
         }
 
         let file = topology.write();
         let agent = deployment.start_agent("edge", &file);
         let consumers = CONSUMERS.iter().map(|name| deployment.start_consumer(name, &file)).collect();
-        Self { agent, consumers, link, flight, ways, ledger, carbon, broker, queue, deployment }
+        Self {
+            agent,
+            consumers,
+            link,
+            flight: in_flight,
+            ways: carbon_proxies,
+            ledger,
+            carbon,
+            broker,
+            queue,
+            deployment,
+        }
     }
 
     /// The agent's STOMP address.
@@ -93,8 +104,10 @@ impl WholeMesh {
 
     /// Metrics that each consumer has delivered since its start.
     pub fn delivered(&self) -> Vec<f64> {
-        let of = |consumer: &Packetboat| consumer.metrics().sum("packetboat_delivered_metrics_total");
-        self.consumers.iter().map(|consumer| of(consumer).unwrap_or(0.0)).collect()
+        self.consumers
+            .iter()
+            .map(|consumer| consumer.metrics().sum("packetboat_delivered_metrics_total").unwrap_or(0.0))
+            .collect()
     }
 
     /// Waits until the agent's backlog is empty.

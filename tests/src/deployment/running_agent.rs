@@ -56,8 +56,10 @@ impl Edge {
         let scratch = Scratch::new("edge");
         let ca = Authority::new(scratch.path(), "ca");
         ca.sign("edge", &["IP:127.0.0.1"], 30);
-        let own = mutual.then(|| ca.sign("client", &["DNS:client.test"], 30));
-        let tls = Tls { ca: ca.pem(), own };
+        let client_certificate =
+            if mutual { Some(ca.sign("client", &["DNS:client.test"], 30)) } else { None };
+
+        let tls = Tls { ca: ca.pem(), own: client_certificate };
         Self::begin(scratch, "", "[]", Some(tls))
     }
 
@@ -137,9 +139,9 @@ impl Edge {
     pub fn subscribers_had(&self, delivered: i64, backlog: i64) {
         until(DRAIN_LIMIT, "the counters of the subscribers", || {
             let counters = self.agent.link_status(SUBSCRIBERS);
-            let is_so = (&counters["delivered"]["lines"], &counters["backlog"]["lines"])
-                == (&delivered.into(), &backlog.into());
-            when(is_so, counters)
+            let is_expected =
+                counters["delivered"]["lines"] == delivered && counters["backlog"]["lines"] == backlog;
+            when(is_expected, counters)
         });
     }
 

@@ -100,8 +100,8 @@ pub fn refusal(fixture: &AgentFixture, topology: &Path, expected: i32) -> String
 
 /// Asserts that the output contains all `parts`.
 #[track_caller]
-pub fn assert_says(said: &str, parts: &[&str]) {
+pub fn assert_says(output: &str, parts: &[&str]) {
     for part in parts {
-        assert!(said.contains(part), "no `{part}` in: {said}");
+        assert!(output.contains(part), "no `{part}` in: {output}");
     }
 }

@@ -13,6 +13,7 @@ use tokio::task::unconstrained;
 use topology::model::WhenFull;
 
 use super::*;
+use crate::leases::key_of;
 use crate::tables::schema;
 
 mod aside;
@@ -56,10 +57,16 @@ fn with_log<T>(work: impl FnOnce() -> T) -> (T, String) {
 
 fn with_log_at<T>(level: tracing::Level, work: impl FnOnce() -> T) -> (T, String) {
     // With a single subscriber, tracing would let a parallel test that logs nothing disable an event for all threads.
-    let _second = tracing::Dispatch::new(tracing::subscriber::NoSubscriber::new());
+    let _second_dispatcher = tracing::Dispatch::new(tracing::subscriber::NoSubscriber::new());
+
     let log = tempfile::NamedTempFile::new().unwrap();
-    let logging = tracing_subscriber::fmt().with_writer(log.reopen().unwrap()).with_ansi(false);
-    let result = tracing::subscriber::with_default(logging.with_max_level(level).finish(), work);
+    let subscriber = tracing_subscriber::fmt()
+        .with_writer(log.reopen().unwrap())
+        .with_ansi(false)
+        .with_max_level(level)
+        .finish();
+
+    let result = tracing::subscriber::with_default(subscriber, work);
     (result, std::fs::read_to_string(log.path()).unwrap())
 }
 
@@ -106,6 +113,23 @@ fn ingest(spool: &mut Spool, sealed: &Sealed) {
     work(spool);
 }
 
+/// Appends the batches in a single transaction, without enforcing the limits.
+fn append_in_one_commit(spool: &mut Spool, batches: impl IntoIterator<Item = Sealed>) {
+    let result = spool.transact(|transaction| {
+        for sealed in batches {
+            transaction.append(&sealed)?;
+        }
+        Ok(())
+    });
+    result.unwrap();
+}
+
+/// Ends the lease that starts at batch `first`, and commits its outcome.
+fn finish_lease(spool: &mut Spool, link: LinkIndex, first: BatchId, outcome: &Verdict) {
+    let rows = spool.links[link].leases.end(key_of(first)).unwrap();
+    spool.transact(|transaction| transaction.settle(link, rows, outcome)).unwrap();
+}
+
 /// Replaces the file of an open spool as if it were corrupt, and runs the salvage to completion.
 fn replace(spool: &mut Spool) {
     begin_to_replace(spool);
@@ -118,9 +142,9 @@ fn finish_salvage(spool: &mut Spool) {
 }
 
 fn begin_to_replace(spool: &mut Spool) {
-    let now_ms = spool.disk.replaced_at.map_or(0, |last| last.0 + 60_000);
-    let corrupt = rusqlite::Error::SqliteFailure(ffi::Error::new(ffi::SQLITE_CORRUPT), None);
-    spool.replace_corrupt(Wall(now_ms), corrupt).unwrap();
+    let now_ms = spool.disk.replaced_at.map_or(0, |replaced_at| replaced_at.0 + 60_000);
+    let error = rusqlite::Error::SqliteFailure(ffi::Error::new(ffi::SQLITE_CORRUPT), None);
+    spool.replace_corrupt(Wall(now_ms), error).unwrap();
 }
 
 /// SQLite's locks keep other programs from removing the WAL. A process that closes a file loses all its locks on it.
@@ -129,16 +153,17 @@ fn reading_the_own_spool_keeps_the_locks_of_its_writer() {
     let dir = tempfile::tempdir().unwrap();
     let _spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
     let inode = std::fs::metadata(dir.path().join("spool.db")).unwrap().ino();
-    let locks = || {
+    let count_locks = || {
         // `/proc/locks` repeats or omits entries while other locks change.
         let files = std::fs::read_dir("/proc/self/fdinfo").unwrap().flatten();
-        let all: String = files.filter_map(|file| std::fs::read_to_string(file.path()).ok()).collect();
-        all.lines().filter(|lock| lock.contains(&format!(":{inode} "))).count()
+        let fd_info: String = files.filter_map(|file| std::fs::read_to_string(file.path()).ok()).collect();
+        fd_info.lines().filter(|lock| lock.contains(&format!(":{inode} "))).count()
     };
-    let before = locks();
-    assert!(before > 0);
+    let locks_before = count_locks();
+    assert!(locks_before > 0);
+
     Inspection::open_own(dir.path()).unwrap().numbers().unwrap();
-    assert_eq!(locks(), before);
+    assert_eq!(count_locks(), locks_before);
 }
 
 /// Runs the spool thread concurrently with `test`.
@@ -146,6 +171,7 @@ async fn with_spool_thread<F: Future>(spool: Spool, test: impl FnOnce(SpoolHandl
     let (handle, worker) = SpoolHandle::new(spool, Arc::new(()), Clock::system());
     let thread =
         std::thread::spawn(|| worker.run().inspect_err(|error| eprintln!("the handle ended: {error:?}")));
+
     let output = test(handle).await;
     thread.join().unwrap().unwrap();
     output
@@ -157,8 +183,12 @@ async fn append(handle: &SpoolHandle, lines: &str) {
 }
 
 fn lines_of(lease: &forwarder::Lease) -> String {
+    batch_text(lease.batch())
+}
+
+fn batch_text(batch: &forwarder::Batch) -> String {
     let mut lines = Vec::new();
-    lease.batch().append_lines(&mut lines).unwrap();
+    batch.append_lines(&mut lines).unwrap();
     String::from_utf8(lines).unwrap()
 }
 
@@ -169,6 +199,7 @@ async fn appended_batches_are_leased_and_survive_a_reopen() {
     with_spool_thread(spool, async |handle| {
         append(&handle, "a 1 1\n").await;
         append(&handle, "b 2 2\n").await;
+
         let mut source = SpoolSource::new(handle.clone(), LINK, Lane::Backlog);
         let lease = source.lease().await.unwrap();
         assert_eq!(lines_of(&lease), "a 1 1\nb 2 2\n", "adjacent batches share a lease");
@@ -185,6 +216,7 @@ async fn appended_batches_are_leased_and_survive_a_reopen() {
         assert_eq!(lines_of(&first), "a 1 1\nb 2 2\n");
         assert_eq!(lines_of(&second), "c 3 3\n", "batches of different epochs do not share a lease");
         assert_ne!(first.batch().label, second.batch().label);
+
         drop(first);
         assert_eq!(
             lines_of(&source.lease().await.unwrap()),
@@ -201,6 +233,7 @@ async fn the_time_of_the_last_confirmation_survives_a_reopen() {
     let confirmed_ms = |spool: &Spool| spool.report().unwrap().links[0].confirmed_ms;
     let spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
     assert_eq!(confirmed_ms(&spool), None);
+
     let before_ms = Clock::system().now();
     with_spool_thread(spool, async |handle| {
         append(&handle, "a 1 1\n").await;
@@ -210,11 +243,12 @@ async fn the_time_of_the_last_confirmation_survives_a_reopen() {
         handle.tick().await.unwrap();
     })
     .await;
+
     let spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
     assert!(confirmed_ms(&spool) >= Some(before_ms), "{:?}", confirmed_ms(&spool));
 }
 
-/// A verdict must not wait for space in the spool thread's inbox, because a stopping pump has only its grace period.
+/// An outcome must not wait for space in the spool thread's inbox, because a stopping pump has only its grace period.
 #[tokio::test]
 async fn a_verdict_does_not_wait_for_space_in_the_queue() {
     let dir = tempfile::tempdir().unwrap();
@@ -223,15 +257,20 @@ async fn a_verdict_does_not_wait_for_space_in_the_queue() {
         append(&handle, "a 1 1\n").await;
         let mut source = SpoolSource::new(handle.clone(), LINK, Lane::Backlog);
         let lease = source.lease().await.unwrap();
-        let (open, gate) = std::sync::mpsc::sync_channel::<()>(1);
-        let mut inspecting = Box::pin(handle.inspect(move |_| gate.recv().unwrap()));
-        assert!((&mut inspecting).now_or_never().is_none());
+
+        // Block the spool thread and fill its inbox.
+        let (unblock, gate) = std::sync::mpsc::sync_channel::<()>(1);
+        let mut blocking_job = Box::pin(handle.inspect(move |_| gate.recv().unwrap()));
+        assert!((&mut blocking_job).now_or_never().is_none());
         while unconstrained(handle.tick()).now_or_never().is_some() {}
+
         source.set_aside(lease, "cut off").now_or_never().unwrap().unwrap();
-        open.send(()).unwrap();
-        inspecting.await.unwrap();
-        let aside = handle.inspect(|spool| spool.report().unwrap().links[0].aside.lines).await.unwrap();
-        assert_eq!(aside, 1);
+
+        unblock.send(()).unwrap();
+        blocking_job.await.unwrap();
+        let set_aside_lines =
+            handle.inspect(|spool| spool.report().unwrap().links[0].aside.lines).await.unwrap();
+        assert_eq!(set_aside_lines, 1);
     })
     .await;
 }
@@ -241,26 +280,28 @@ async fn a_verdict_does_not_wait_for_space_in_the_queue() {
 fn a_drained_file_shrinks() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
-    let sealed: Vec<Sealed> = (0..4000).map(|number| raw(&faults::noise(number)).seal(0)).collect();
-    spool.transact(|transaction| sealed.iter().try_for_each(|sealed| transaction.append(sealed))).unwrap();
-    let before = sqlite::page_counts(&spool.db).unwrap().0;
-    assert!(before > sqlite::FREE_PAGES_KEPT);
+    append_in_one_commit(&mut spool, (0..4000).map(|number| raw(&faults::noise(number)).seal(0)));
+    let pages_before = sqlite::page_counts(&spool.db).unwrap().0;
+    assert!(pages_before > sqlite::FREE_PAGES_KEPT);
+
     let first = spool.lease(LINK, Lane::Backlog, 1).unwrap().remove(0);
-    let rest = first.last.next()..=BatchId(4000);
-    spool.transact(|transaction| transaction.settle(LINK, rest, &Verdict::Delivered)).unwrap();
+    let later_rows = first.last.next()..=BatchId(4000);
+    spool.transact(|transaction| transaction.settle(LINK, later_rows, &Verdict::Delivered)).unwrap();
     for _ in 0..2 {
         spool.tick(at(0), || false).unwrap();
     }
-    let (pages, free) = sqlite::page_counts(&spool.db).unwrap();
+
+    let (pages, free_pages) = sqlite::page_counts(&spool.db).unwrap();
     assert!(
-        pages - free < 100 && pages < before / 10,
-        "{free} of {pages} pages are free, of {before} before"
+        pages - free_pages < 100 && pages < pages_before / 10,
+        "{free_pages} of {pages} pages are free, of {pages_before} before"
     );
-    assert!(spool.disk.file.database_bytes() < before * PAGE_BYTES / 10);
+    assert!(spool.disk.file.database_bytes() < pages_before * PAGE_BYTES / 10);
+
     drop(spool);
     let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
-    let again = spool.lease(LINK, Lane::Backlog, 1).unwrap().remove(0);
-    assert_eq!((again.first, again.batch), (first.first, first.batch));
+    let after_reopen = spool.lease(LINK, Lane::Backlog, 1).unwrap().remove(0);
+    assert_eq!((after_reopen.first, after_reopen.batch), (first.first, first.batch));
 }
 
 /// Truncating a file of many GiB in one step would take seconds, and nothing could be committed meanwhile.
@@ -270,14 +311,20 @@ fn a_large_file_shrinks_in_slices_between_other_work() {
     let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
     spool.db.execute("INSERT INTO body VALUES (1, zeroblob(66 * 1024 * 1024))", []).unwrap();
     spool.db.execute("DELETE FROM body", []).unwrap();
-    let pages = |spool: &Spool| sqlite::page_counts(&spool.db).unwrap().0;
-    let before = pages(&spool);
+    let page_count = |spool: &Spool| sqlite::page_counts(&spool.db).unwrap().0;
+    let pages_before = page_count(&spool);
+
     spool.tick(at(0), || true).unwrap();
-    assert!((before / 2..before).contains(&pages(&spool)), "{} of {before}", pages(&spool));
-    while pages(&spool) > sqlite::FREE_PAGES_KEPT {
-        let before = pages(&spool);
+    assert!(
+        (pages_before / 2..pages_before).contains(&page_count(&spool)),
+        "{} of {pages_before}",
+        page_count(&spool)
+    );
+
+    while page_count(&spool) > sqlite::FREE_PAGES_KEPT {
+        let pages_before = page_count(&spool);
         spool.tick(at(0), || false).unwrap();
-        assert!(pages(&spool) < before);
+        assert!(page_count(&spool) < pages_before);
     }
 }
 
@@ -287,14 +334,16 @@ fn the_file_of_a_busy_spool_shrinks_too() {
     let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
     spool.db.execute("INSERT INTO body VALUES (1, zeroblob(66 * 1024 * 1024))", []).unwrap();
     spool.db.execute("DELETE FROM body", []).unwrap();
+
     let mut pages = sqlite::page_counts(&spool.db).unwrap().0;
     while pages > maintenance::REWRITE_FILE_PAGES_MAX {
         let sealed = raw(&faults::noise(1)).seal(0);
         spool.transact(|transaction| transaction.append(&sealed)).unwrap();
         spool.tick(at(0), || true).unwrap();
-        let left = sqlite::page_counts(&spool.db).unwrap().0;
-        assert!(left < pages, "{left} of {pages}");
-        pages = left;
+
+        let remaining_pages = sqlite::page_counts(&spool.db).unwrap().0;
+        assert!(remaining_pages < pages, "{remaining_pages} of {pages}");
+        pages = remaining_pages;
     }
 }
 
@@ -306,7 +355,7 @@ async fn verdicts_share_a_commit_and_are_written_before_any_read() {
     let (handle, worker) = SpoolHandle::new(spool, Arc::clone(&count), Clock::system());
     let thread = std::thread::spawn(|| worker.run());
     let commits = || count.0.load(Ordering::Relaxed);
-    let delivered =
+    let delivered_lines =
         async || handle.inspect(|spool| spool.report().unwrap().links[0].delivered.lines).await.unwrap();
 
     let mut source = SpoolSource::new(handle.clone(), LINK, Lane::Backlog);
@@ -316,22 +365,23 @@ async fn verdicts_share_a_commit_and_are_written_before_any_read() {
         leases.push(source.lease().await.unwrap());
     }
     assert_eq!(commits(), 4);
-    let end = |lease: forwarder::Lease| {
+    let confirm = |lease: forwarder::Lease| {
         handle.end_lease(LINK, lease.end(), Verdict::Delivered).unwrap();
     };
-    end(leases.remove(0));
-    end(leases.remove(0));
-    assert_eq!(delivered().await, 2);
-    assert_eq!(commits(), 5, "one commit for both verdicts");
+    confirm(leases.remove(0));
+    confirm(leases.remove(0));
+    assert_eq!(delivered_lines().await, 2);
+    assert_eq!(commits(), 5, "one commit for both outcomes");
 
-    end(leases.remove(0));
+    confirm(leases.remove(0));
     append(&handle, "b 2 2\n").await;
-    assert_eq!(commits(), 6, "one commit for the verdict and the next lines");
+    assert_eq!(commits(), 6, "one commit for the outcome and the next lines");
 
-    end(leases.remove(0));
+    confirm(leases.remove(0));
     drop((source, handle));
     thread.join().unwrap().unwrap();
-    assert_eq!(commits(), 7, "the last verdict is written at the end");
+    assert_eq!(commits(), 7, "the last outcome is written at the end");
+
     let spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
     let link = &spool.report().unwrap().links[0];
     assert_eq!((link.delivered.lines, link.backlog.lines), (4, 1));
@@ -340,9 +390,9 @@ async fn verdicts_share_a_commit_and_are_written_before_any_read() {
 /// The delivered lines according to the stored tally. Reads the file directly, because a read through the handle would
 /// write the pending acks first.
 fn delivered_in(dir: &Path) -> i64 {
-    let file = Connection::open(dir.join("spool.db")).unwrap();
-    let delivered = "SELECT coalesce(sum(lines), 0) FROM tally WHERE link > 0 AND reason = 'delivered'";
-    file.query_row(delivered, [], |row| row.get(0)).unwrap()
+    let db = Connection::open(dir.join("spool.db")).unwrap();
+    let sql = "SELECT coalesce(sum(lines), 0) FROM tally WHERE link > 0 AND reason = 'delivered'";
+    db.query_row(sql, [], |row| row.get(0)).unwrap()
 }
 
 /// Appends, leases and confirms a line, `count` times. Then appends and leases one more line.
@@ -352,6 +402,7 @@ async fn deliver(handle: &SpoolHandle, source: &mut SpoolSource, count: usize) {
         let lease = source.lease().await.unwrap();
         handle.end_lease(LINK, lease.end(), Verdict::Delivered).unwrap();
     }
+
     append(handle, "last 1 1\n").await;
     source.lease().await.unwrap();
 }
@@ -361,8 +412,9 @@ async fn deliver(handle: &SpoolHandle, source: &mut SpoolSource, count: usize) {
 #[tokio::test]
 async fn with_drop_oldest_verdicts_are_written_at_once() {
     let dir = tempfile::tempdir().unwrap();
-    let spool = SpoolConfig { when_full: WhenFull::DropOldest, ..config(dir.path()) };
-    with_spool_thread(Spool::open(spool, Wall(0)).unwrap(), async |handle| {
+    let config = SpoolConfig { when_full: WhenFull::DropOldest, ..config(dir.path()) };
+
+    with_spool_thread(Spool::open(config, Wall(0)).unwrap(), async |handle| {
         let mut source = SpoolSource::new(handle.clone(), LINK, Lane::Backlog);
         deliver(&handle, &mut source, 1).await;
         assert_eq!(delivered_in(dir.path()), 1);

@@ -14,7 +14,9 @@ const LINES: usize = 50;
 
 /// One host's metrics for one interval, with increasing counters.
 fn batch(number: usize) -> String {
-    let (host, round) = (number % ROUND, number / ROUND);
+    let host = number % ROUND;
+    let round = number / ROUND;
+
     let line = |series: usize| {
         let value = (host + 1) * (series + 1) * 1_000_003 + round * round * series % 977;
         format!(
@@ -29,16 +31,16 @@ fn text(numbers: impl Iterator<Item = usize>) -> String {
     numbers.map(batch).collect()
 }
 
-fn append_all(spool: &mut Spool, batches: impl Iterator<Item = (RawBatch, usize)>) {
-    let mut sealed = batches.map(|(batch, link_set)| batch.seal(link_set));
-    spool.transact(|transaction| sealed.try_for_each(|sealed| transaction.append(&sealed))).unwrap();
+/// Appends the batches and clears the cache, so that a lease has to read the file.
+fn append_all(spool: &mut Spool, batches: impl IntoIterator<Item = Sealed>) {
+    append_in_one_commit(spool, batches);
     spool.forget_recent();
 }
 
 /// Appends batches for each set of links in turn.
 fn add(spool: &mut Spool, numbers: Range<usize>) {
     let sets = spool.config.link_sets.len();
-    append_all(spool, numbers.map(|number| (raw(&batch(number)), number % sets)));
+    append_all(spool, numbers.map(|number| raw(&batch(number)).seal(number % sets)));
 }
 
 /// A spool whose blocks have one segment per reporting interval.
@@ -54,8 +56,7 @@ pub(super) fn compacted(config: SpoolConfig, rounds: usize) -> Spool {
 /// Simulates the spool thread for this many seconds.
 fn pass(spool: &mut Spool, seconds: usize) {
     for _ in 0..seconds {
-        spool.tick(at(0), || false).unwrap();
-        while spool.work_a_slice(Wall(0)).unwrap() {}
+        maintain(spool, at(0));
     }
 }
 
@@ -76,16 +77,20 @@ fn an_outage_of_ten_minutes_takes_few_bytes_per_metric() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
     let file_bytes = |spool: &Spool| sqlite::page_counts(&spool.db).unwrap().0 * PAGE_BYTES;
-    let empty = file_bytes(&spool);
+    let empty_bytes = file_bytes(&spool);
+
     for second in 0..600 {
         add(&mut spool, 4 * second..4 * (second + 1));
         pass(&mut spool, 1);
     }
-    let (grown, report) = (file_bytes(&spool) - empty, spool.report().unwrap());
-    assert!(grown < 5 * 2400 * LINES as u64, "{grown} bytes");
+
+    let growth_bytes = file_bytes(&spool) - empty_bytes;
+    let report = spool.report().unwrap();
+    assert!(growth_bytes < 5 * 2400 * LINES as u64, "{growth_bytes} bytes");
     assert!(report.links[0].backlog.bytes < report.accepted.bytes / 3, "{report:?}");
     assert_eq!(blocks(&spool), 1);
     verify(dir.path());
+
     assert!(deliver(&mut spool, 0, Lane::Backlog, 0) == text(0..2400));
     assert_eq!((count(&spool, "segment"), spool.report().unwrap().links[0].backlog), (0, Amount::default()));
 }
@@ -95,11 +100,14 @@ fn a_commit_of_a_trickle_has_four_pages_and_its_batch_survives_a_salvage() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
     spool.db.pragma(None, "wal_checkpoint", "TRUNCATE", |_| Ok(())).unwrap();
-    // Its body takes most of a page.
+
+    // The body of this batch takes most of a page.
     let mut random = fastrand::Rng::with_seed(1);
-    let large = format!("{} 1 1\n", String::from_iter((0..4000).map(|_| random.alphanumeric())));
+    let name: String = (0..4000).map(|_| random.alphanumeric()).collect();
+    let large_batch = format!("{name} 1 1\n");
+
     for (id, number) in (0..).zip(0..20) {
-        let lines = if number % 2 == 0 { &large } else { &batch(number) };
+        let lines = if number % 2 == 0 { &large_batch } else { &batch(number) };
         let sealed = raw(lines).seal(0);
         let commit = |transaction: &mut SpoolTransaction<'_>| {
             transaction.settle(LINK, ids(id..=id), &Verdict::Delivered)?;
@@ -108,8 +116,10 @@ fn a_commit_of_a_trickle_has_four_pages_and_its_batch_survives_a_salvage() {
         };
         spool.transact(commit).unwrap();
     }
+
     assert_eq!(spool.disk.file.wal_bytes() / PAGE_BYTES, 4 * 20);
     verify(dir.path());
+
     begin_to_replace(&mut spool);
     finish_salvage(&mut spool);
     assert_eq!(deliver(&mut spool, 0, Lane::Backlog, 0), batch(19));
@@ -119,13 +129,16 @@ fn a_commit_of_a_trickle_has_four_pages_and_its_batch_survives_a_salvage() {
 fn young_and_few_batches_keep_their_bodies() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
+
     add(&mut spool, 0..200);
     pass(&mut spool, 10);
     assert_eq!(count(&spool, "body"), 200);
+
     deliver(&mut spool, 0, Lane::Backlog, 0);
     add(&mut spool, 200..220);
     pass(&mut spool, 100);
     assert_eq!(count(&spool, "body"), 20);
+
     add(&mut spool, 220..300);
     pass(&mut spool, 11);
     assert_eq!(count(&spool, "body"), 0);
@@ -136,11 +149,13 @@ fn nothing_is_compacted_while_the_spool_is_busy() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
     add(&mut spool, 0..200);
+
     for _ in 0..20 {
-        append_all(&mut spool, [(RawBatch { lines: 1_000_000, ..raw("a 1 1\n") }, 0)].into_iter());
+        append_all(&mut spool, [RawBatch { lines: 1_000_000, ..raw("a 1 1\n") }.seal(0)]);
         pass(&mut spool, 1);
     }
     assert_eq!(blocks(&spool), 0);
+
     pass(&mut spool, 1);
     assert_eq!(blocks(&spool), 1);
 }
@@ -149,26 +164,29 @@ fn nothing_is_compacted_while_the_spool_is_busy() {
 fn a_compacted_batch_is_sent_as_before() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
-    let piece =
+    let request =
         b"\0\0\x0a\x1f\x0a\x0d\x0a\x08__name__\x12\x01a\x12\x0e\x09\0\0\0\0\0\0\xf0\x3f\x10\x80\x80\x80\x01";
-    let contents = [&b"a -0 1\nb +1 007\nc 1e3 1.50\n"[..], piece, b"d 12345678901234567890 -1\n", piece];
-    append_all(
-        &mut spool,
-        contents.into_iter().map(|it| (RawBatch::of_content(it.to_vec(), Period::at(Wall(5))), 0)),
-    );
-    let lease = |spool: &mut Spool| {
-        let leased = spool.lease(LINK, Lane::Backlog, usize::MAX).unwrap();
-        spool.take_back(LINK, &leased[..]);
-        leased.into_iter().next().unwrap().batch
+    let contents = [&b"a -0 1\nb +1 007\nc 1e3 1.50\n"[..], request, b"d 12345678901234567890 -1\n", request];
+    let batches = contents.map(|content| RawBatch::of_content(content.to_vec(), Period::at(Wall(5))).seal(0));
+    append_all(&mut spool, batches);
+
+    let peek_batch = |spool: &mut Spool| {
+        let leases = spool.lease(LINK, Lane::Backlog, usize::MAX).unwrap();
+        spool.take_back(LINK, &leases);
+        leases.into_iter().next().unwrap().batch
     };
-    let mut bodies = tables::bodies::BodyReader::default();
-    let mut all = |spool: &Spool| {
-        Vec::from_iter((1..=4).map(|id| bodies.of_batch(&spool.db, BatchId(id)).unwrap().unwrap().bytes))
+    let mut reader = tables::bodies::BodyReader::default();
+    let mut read_bodies = |spool: &Spool| -> Vec<_> {
+        (1..=4).map(|id| reader.of_batch(&spool.db, BatchId(id)).unwrap().unwrap().bytes).collect()
     };
-    let before = (lease(&mut spool), all(&spool));
+    let batch_before = peek_batch(&mut spool);
+    let bodies_before = read_bodies(&spool);
+
     spool.compact_all();
+
     assert_eq!(count(&spool, "body"), 0);
-    assert_eq!((lease(&mut spool), all(&spool)), before);
+    assert_eq!(peek_batch(&mut spool), batch_before);
+    assert_eq!(read_bodies(&spool), bodies_before);
 }
 
 /// The first segments are deleted once they are read. `archive` is in both link sets, so it alternates between two
@@ -178,11 +196,13 @@ fn a_drain_decodes_each_block_once() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = compacted(two_links(dir.path()), 5);
     assert_eq!(blocks(&spool), 2);
+
     for link in 0..2 {
-        let leased = spool.lease(LinkIndex(link), Lane::Backlog, 200_000).unwrap();
-        spool.take_back(LinkIndex(link), &leased);
+        let leases = spool.lease(LinkIndex(link), Lane::Backlog, 200_000).unwrap();
+        spool.take_back(LinkIndex(link), &leases);
     }
     spool.db.execute("DELETE FROM segment WHERE id % 1024 = 0", []).unwrap();
+
     assert!(deliver(&mut spool, 1, Lane::Backlog, 0) == text(0..5 * ROUND));
     assert_eq!(count(&spool, "segment"), 4, "the block that only this link needed is gone");
     assert!(deliver(&mut spool, 0, Lane::Backlog, 0) == text((0..5 * ROUND).step_by(2)));
@@ -194,15 +214,17 @@ fn a_drain_decodes_each_block_once() {
 fn a_batch_that_comes_back_again_and_again_is_decoded_once() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = compacted(config(dir.path()), 40);
-    let lease = |spool: &mut Spool, bytes_max| spool.lease(LINK, Lane::Backlog, bytes_max).unwrap();
-    let mut refused = lease(&mut spool, 1);
+    let lease = |spool: &mut Spool, max_bytes| spool.lease(LINK, Lane::Backlog, max_bytes).unwrap();
+    let mut rejected_leases = lease(&mut spool, 1);
     lease(&mut spool, 6_000_000);
+
     for _ in 0..3 {
-        spool.take_back(LINK, &refused);
-        refused = lease(&mut spool, 1);
+        spool.take_back(LINK, &rejected_leases);
+        rejected_leases = lease(&mut spool, 1);
         spool.db.execute("DELETE FROM segment WHERE id % 1024 = 0", []).unwrap();
-        assert_eq!(refused[0].first.0, 1);
-        assert!(!lease(&mut spool, 100_000).is_empty() && spool.in_memory.damaged.is_empty());
+        assert_eq!(rejected_leases[0].first.0, 1);
+        assert!(!lease(&mut spool, 100_000).is_empty());
+        assert!(spool.in_memory.damaged.is_empty());
     }
 }
 
@@ -212,12 +234,17 @@ fn after_a_start_the_place_in_a_block_is_found_in_slices() {
     let mut spool = compacted(config(dir.path()), 10);
     spool.transact(|transaction| transaction.settle(LINK, ids(1..=390), &Verdict::Delivered)).unwrap();
     drop(spool);
+
     let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
-    let reads = (1..).find(|_| {
+    let mut reads = 0;
+    loop {
         spool.read_ahead(LINK, Lane::Backlog, at(0)).unwrap();
-        take_ready(&spool) == [391]
-    });
-    assert_eq!(reads, Some(10));
+        reads += 1;
+        if take_ready(&spool) == [391] {
+            break;
+        }
+    }
+    assert_eq!(reads, 10);
 }
 
 #[test]
@@ -225,15 +252,17 @@ fn a_block_ends_when_it_is_delivered_old_or_idle() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = compacted(config(dir.path()), 1);
     deliver(&mut spool, 0, Lane::Backlog, 0);
-    for (number, (accepted_ms, seconds, expected)) in
+
+    for (number, (accepted_ms, idle_seconds, expected_blocks)) in
         [(0, 0, 1), (599_000, 300, 1), (601_000, 0, 2), (601_000, 600, 3)].into_iter().enumerate()
     {
-        pass(&mut spool, seconds);
+        pass(&mut spool, idle_seconds);
         let batch = RawBatch { accepted_at: Period::at(Wall(accepted_ms)), ..raw(&batch(number)) };
-        append_all(&mut spool, [(batch, 0)].into_iter());
+        append_all(&mut spool, [batch.seal(0)]);
         spool.compact_all();
-        assert_eq!(blocks(&spool), expected);
+        assert_eq!(blocks(&spool), expected_blocks);
     }
+
     assert!(deliver(&mut spool, 0, Lane::Backlog, 0) == text(0..4));
 }
 
@@ -241,9 +270,11 @@ fn a_block_ends_when_it_is_delivered_old_or_idle() {
 fn a_reload_begins_a_new_block() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = compacted(config(dir.path()), 2);
+
     spool.reconfigure(config(dir.path()), &["eu".to_owned()]).unwrap();
     add(&mut spool, 2 * ROUND..4 * ROUND);
     pass(&mut spool, 11);
+
     assert_eq!((blocks(&spool), count(&spool, "body")), (2, 0));
     assert!(deliver(&mut spool, 0, Lane::Backlog, 0) == text(0..4 * ROUND));
 }
@@ -265,21 +296,25 @@ fn check_drop_oldest(link: &str) {
     let dir = tempfile::tempdir().unwrap();
     let config = super::links::spool_of(dir.path(), "", &format!("forward: {link}"));
     let sets = config.link_sets.len();
-    let small = SpoolConfig {
+    let config = SpoolConfig {
         max_size_bytes: Some(sets as u64 * (2 << 20)),
         when_full: WhenFull::DropOldest,
         ..config
     };
-    let mut spool = Spool::open(small, Wall(0)).unwrap();
+    let mut spool = Spool::open(config, Wall(0)).unwrap();
+
     for number in 0..1000 * sets {
         let sealed = raw(&noise(number)).seal(number % sets);
         ingest(&mut spool, &sealed);
         pass(&mut spool, 1);
-        let (used, limits) = (spool.usage().unwrap().pages_bytes, spool.budget.limits);
-        assert!(used + limits.log_bytes() < limits.max_size_bytes, "{used}");
+
+        let used_bytes = spool.usage().unwrap().pages_bytes;
+        let limits = spool.budget.limits;
+        assert!(used_bytes + limits.log_bytes() < limits.max_size_bytes, "{used_bytes}");
         let has_dropped = spool.report().unwrap().links[0].dropped_lines() > 0;
-        assert!(!has_dropped || used > limits.close_at_bytes / 10 * 8, "{used}");
+        assert!(!has_dropped || used_bytes > limits.close_at_bytes / 10 * 8, "{used_bytes}");
     }
+
     assert!(blocks(&spool) > 5 && spool.report().unwrap().links[0].dropped_lines() > 0);
     verify(dir.path());
 }
@@ -293,11 +328,14 @@ fn a_full_spool_has_space_before_a_whole_block_has_left() {
     spool.budget.limits.close_at_bytes = pages_bytes - records_bytes - 1000;
     spool.budget.limits.max_size_bytes = 7 * pages_bytes;
     assert!(spool.is_full());
+
     spool.transact(|transaction| transaction.settle(LINK, ids(1..=20), &Verdict::Delivered)).unwrap();
     assert_eq!((spool.is_full(), spool.budget.usage.pages_bytes), (false, pages_bytes));
+
     let spent_bytes = spool.budget.usage.spent_bytes;
     spool.reconfigure(config(dir.path()), &[]).unwrap();
     assert_eq!(spool.usage().unwrap().spent_bytes, spent_bytes, "a reload or restart recomputes the space");
+
     deliver(&mut spool, 0, Lane::Backlog, 0);
     assert_eq!(spool.usage().unwrap().spent_bytes, 0);
 }
@@ -306,15 +344,18 @@ fn a_full_spool_has_space_before_a_whole_block_has_left() {
 fn a_few_set_aside_batches_do_not_keep_their_block() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = compacted(config(dir.path()), 5);
+
     spool
         .transact(|transaction| transaction.settle(LINK, ids(70..=71), &Verdict::SetAside("no".to_owned())))
         .unwrap();
     pass(&mut spool, 3);
     assert_eq!(count(&spool, "body"), 0, "the block is smaller than the bodies of its batches");
+
     deliver(&mut spool, 0, Lane::Backlog, 0);
     pass(&mut spool, 3);
     assert_eq!((count(&spool, "body"), count(&spool, "segment")), (2, 0));
     verify(dir.path());
+
     change(&mut spool, change::all_of("eu", ChangeAction::Retry));
     assert_eq!(deliver(&mut spool, 0, Lane::Backlog, 0), text(69..71));
 }
@@ -328,20 +369,35 @@ fn a_replay_and_an_expansion_in_different_blocks_both_finish() {
         add(&mut spool, round * ROUND..(round + 1) * ROUND);
         spool.compact_all();
     }
+
     // Only the last batch of the first block remains, and the replay selects the last batch of the second.
     for (rows, at_ms) in [(1..=399, 9000), (400..=400, 0)] {
-        let confirmed = spool.transact(|it| {
-            it.note_confirmed(LINK, Wall(at_ms))?;
-            it.settle(LINK, ids(rows), &Verdict::Delivered)
+        let result = spool.transact(|transaction| {
+            transaction.note_confirmed(LINK, Wall(at_ms))?;
+            transaction.settle(LINK, ids(rows), &Verdict::Delivered)
         });
-        confirmed.unwrap();
+        result.unwrap();
     }
-    spool.transact(|it| (0..199).try_for_each(|_| it.evict_held(1).map(drop))).unwrap();
-    (0..11).for_each(|_| spool.tick(at(0), || false).unwrap());
+    let result = spool.transact(|transaction| {
+        for _ in 0..199 {
+            transaction.evict_held(1)?;
+        }
+        Ok(())
+    });
+    result.unwrap();
+    for _ in 0..11 {
+        spool.tick(at(0), || false).unwrap();
+    }
+
     let mut replay = spool.begin_change(replay_space::replay_all(None)).unwrap();
-    let mut has_more =
-        || spool.change_slice(&mut replay, Wall(0)).unwrap() | spool.work_a_slice(Wall(0)).unwrap();
-    assert!((0..20).any(|_| !has_more()));
+    for slices in 1.. {
+        assert!(slices <= 20, "the replay and the expansion do not finish");
+        let replay_has_more = spool.change_slice(&mut replay, Wall(0)).unwrap();
+        let expansion_has_more = spool.work_a_slice(Wall(0)).unwrap();
+        if !replay_has_more && !expansion_has_more {
+            break;
+        }
+    }
     assert_eq!((blocks(&spool), replay.into_touched().unwrap()[0].batches), (1, 1));
 }
 
@@ -350,8 +406,10 @@ fn a_few_unacknowledged_batches_do_not_keep_their_block() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = compacted(config(dir.path()), 5);
     let last = i64::try_from(5 * ROUND).unwrap();
+
     spool.transact(|transaction| transaction.settle(LINK, ids(3..=last), &Verdict::Delivered)).unwrap();
     pass(&mut spool, 11);
+
     assert_eq!((count(&spool, "body"), count(&spool, "segment")), (2, 0));
     assert_eq!(deliver(&mut spool, 0, Lane::Backlog, 0), text(0..2));
 }
@@ -361,9 +419,11 @@ fn corrupt_columns_without_a_checksum_cost_nothing() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
     add(&mut spool, 0..2 * ROUND);
+
     spool.db.execute("UPDATE batch SET raw_bytes = -raw_bytes WHERE id = 7", []).unwrap();
     spool.compact_all();
     spool.db.execute("UPDATE segment SET last = 3", []).unwrap();
+
     spool.transact(|transaction| transaction.settle(LINK, ids(1..=3), &Verdict::Delivered)).unwrap();
     assert!(deliver(&mut spool, 0, Lane::Backlog, 0) == text(3..2 * ROUND));
 }
@@ -373,10 +433,12 @@ fn without_space_nothing_is_compacted() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
     add(&mut spool, 0..ROUND);
+
     spool.give_up_reserve();
     file::small_disk::SIZE.set(Some(0));
     spool.compact_all();
     assert_eq!(blocks(&spool), 0);
+
     file::small_disk::SIZE.set(None);
     pass(&mut spool, 1);
     assert_eq!(blocks(&spool), 1);
@@ -387,10 +449,18 @@ fn a_swap_that_fails_changes_nothing_and_ends_its_block() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = compacted(config(dir.path()), 1);
     add(&mut spool, ROUND..2 * ROUND);
-    let fails = "CREATE TEMP TRIGGER fails BEFORE INSERT ON segment BEGIN SELECT raise(ABORT, 'no'); END";
-    spool.db.execute(fails, []).unwrap();
-    let mut slices = (0..100).map(|_| spool.tick(at(0), || false).and_then(|()| spool.work_a_slice(Wall(0))));
-    assert!(slices.any(|slice| slice.is_err()));
+
+    let failing_trigger =
+        "CREATE TEMP TRIGGER fails BEFORE INSERT ON segment BEGIN SELECT raise(ABORT, 'no'); END";
+    spool.db.execute(failing_trigger, []).unwrap();
+    for ticks in 1.. {
+        assert!(ticks <= 100, "the swap does not fail");
+        let result = spool.tick(at(0), || false).and_then(|()| spool.work_a_slice(Wall(0)));
+        if result.is_err() {
+            break;
+        }
+    }
+
     spool.db.execute("DROP TRIGGER fails", []).unwrap();
     add(&mut spool, 2 * ROUND..3 * ROUND);
     spool.compact_all();
@@ -406,14 +476,16 @@ fn compaction_survives_a_kill_after_any_page() {
     add(&mut spool, ROUND..2 * ROUND);
     spool.db.pragma(None, "wal_checkpoint", "TRUNCATE", |_| Ok(())).unwrap();
     spool.compact_all();
-    let [file, log] = ["spool.db", "spool.db-wal"].map(|name| fs::read(dir.path().join(name)).unwrap());
-    for written in (0..log.len()).step_by(4096).chain([log.len()]) {
-        let killed = tempfile::tempdir().unwrap();
-        fs::write(killed.path().join("spool.db"), &file).unwrap();
-        fs::write(killed.path().join("spool.db-wal"), &log[..written]).unwrap();
-        let mut spool = Spool::open(config(killed.path()), Wall(0)).unwrap();
-        assert_eq!(count(&spool, "body"), if written == log.len() { 0 } else { ROUND });
-        verify(killed.path());
+    let [file, wal] = ["spool.db", "spool.db-wal"].map(|name| fs::read(dir.path().join(name)).unwrap());
+
+    for wal_bytes in (0..wal.len()).step_by(4096).chain([wal.len()]) {
+        let copy = tempfile::tempdir().unwrap();
+        fs::write(copy.path().join("spool.db"), &file).unwrap();
+        fs::write(copy.path().join("spool.db-wal"), &wal[..wal_bytes]).unwrap();
+
+        let mut spool = Spool::open(config(copy.path()), Wall(0)).unwrap();
+        assert_eq!(count(&spool, "body"), if wal_bytes == wal.len() { 0 } else { ROUND });
+        verify(copy.path());
         assert!(deliver(&mut spool, 0, Lane::Backlog, 0) == text(0..2 * ROUND));
     }
 }
@@ -425,19 +497,22 @@ fn a_corrupt_segment_is_a_loss_of_the_rest_of_its_block() {
         let mut spool = compacted(config(dir.path()), 4);
         spool.db.execute(&format!("{damage} WHERE id % 1024 = 2"), []).unwrap();
         assert_eq!(Inspection::open_own(dir.path()).unwrap().verify().unwrap().len(), 2 * ROUND);
+
         assert!(deliver(&mut spool, 0, Lane::Backlog, 0) == text(0..2 * ROUND));
         pass(&mut spool, 1);
         let link = &spool.report().unwrap().links[0];
-        let fates = [link.dropped(DropReason::Corrupt), link.backlog, link.aside].map(lines);
-        assert_eq!((fates, blocks(&spool)), ([2 * ROUND * LINES, 0, 0], 0));
+        let line_counts = [link.dropped(DropReason::Corrupt), link.backlog, link.aside].map(lines);
+        assert_eq!((line_counts, blocks(&spool)), ([2 * ROUND * LINES, 0, 0], 0));
     }
 }
 
 /// A spool that has started to salvage a copy of `file` in which `page` is corrupt.
 fn salvaging(file: &[u8], page: usize) -> (tempfile::TempDir, Spool) {
-    let (dir, mut damaged) = (tempfile::tempdir().unwrap(), file.to_vec());
-    damaged[(page - 1) * 4096..][..4096].fill(0xa5);
-    fs::write(dir.path().join("spool.db"), damaged).unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let mut corrupt_file = file.to_vec();
+    corrupt_file[(page - 1) * 4096..][..4096].fill(0xa5);
+    fs::write(dir.path().join("spool.db"), corrupt_file).unwrap();
+
     let mut spool = Spool::open(config(dir.path()), Wall(1_700_000_000_000)).unwrap();
     if spool.records.salvages.is_empty() {
         begin_to_replace(&mut spool);
@@ -451,20 +526,27 @@ fn a_corrupt_page_costs_only_compacted_batches_that_need_it_and_each_loss_is_lis
     let base = tempfile::tempdir().unwrap();
     drop(compacted(config(base.path()), 4));
     let file = fs::read(base.path().join("spool.db")).unwrap();
-    let healthy = Connection::open(base.path().join("spool.db")).unwrap();
-    let all = text(0..4 * ROUND);
-    let all: BTreeSet<&str> = all.lines().collect();
+    let healthy_db = Connection::open(base.path().join("spool.db")).unwrap();
+    let all_text = text(0..4 * ROUND);
+    let all_lines: BTreeSet<&str> = all_text.lines().collect();
+
     for page in 1..=file.len() / 4096 {
         let (dir, mut spool) = salvaging(&file, page);
         finish_salvage(&mut spool);
         verify(dir.path());
         assert_eq!(count(&spool, "body"), 0, "a salvage keeps batches compacted");
-        let got = deliver(&mut spool, 0, Lane::Backlog, 0);
-        assert!(got.lines().all(|line| all.contains(line)), "page {page}");
-        let listed: i64 = spool.losses(Wall(0)).unwrap().iter().map(|loss| loss.lines).sum();
-        assert_eq!(usize::try_from(listed), Ok(all.len() - got.lines().count()), "page {page}");
+
+        let delivered_text = deliver(&mut spool, 0, Lane::Backlog, 0);
+        assert!(delivered_text.lines().all(|line| all_lines.contains(line)), "page {page}");
+        let lost_lines: i64 = spool.losses(Wall(0)).unwrap().iter().map(|loss| loss.lines).sum();
+        assert_eq!(
+            usize::try_from(lost_lines),
+            Ok(all_lines.len() - delivered_text.lines().count()),
+            "page {page}"
+        );
+
         let sql = "SELECT 1 FROM dbstat WHERE pageno = ?1 AND name IN ('batch', 'segment') AND pagetype <> 'internal'";
-        assert!(listed == 0 || healthy.prepare(sql).unwrap().exists([page]).unwrap(), "page {page}");
+        assert!(lost_lines == 0 || healthy_db.prepare(sql).unwrap().exists([page]).unwrap(), "page {page}");
         assert_eq!(count(&spool, "segment"), 0, "page {page}");
     }
 }
@@ -473,27 +555,30 @@ fn a_corrupt_page_costs_only_compacted_batches_that_need_it_and_each_loss_is_lis
 #[test]
 fn a_corrupt_page_of_compacted_batches_hides_no_later_ones() {
     const COMPACTED: usize = 8 * ROUND;
-    for all in [COMPACTED, COMPACTED + 1] {
+    for total in [COMPACTED, COMPACTED + 1] {
         let base = tempfile::tempdir().unwrap();
-        add(&mut compacted(config(base.path()), COMPACTED / ROUND), COMPACTED..all);
+        add(&mut compacted(config(base.path()), COMPACTED / ROUND), COMPACTED..total);
         let file = fs::read(base.path().join("spool.db")).unwrap();
+
         let sql = "SELECT pageno, ncell FROM dbstat WHERE name = 'batch' AND pagetype = 'leaf' ORDER BY path";
         let pages: Vec<(usize, usize)> =
             sqlite::all_rows(&Connection::open(base.path().join("spool.db")).unwrap(), sql, []).unwrap();
         assert!(pages.len() >= 3, "{pages:?}");
+
         let mut first = 0;
         for (page, rows) in pages {
             let (_dir, mut spool) = salvaging(&file, page);
-            add(&mut spool, all..all + 1);
+            add(&mut spool, total..total + 1);
             finish_salvage(&mut spool);
-            let lost = first..COMPACTED.min(first + rows);
-            let got = deliver(&mut spool, 0, Lane::Backlog, 0);
+
+            let lost_batches = first..COMPACTED.min(first + rows);
+            let delivered_text = deliver(&mut spool, 0, Lane::Backlog, 0);
             assert!(
-                got == text((0..=all).filter(|number| !lost.contains(number))),
-                "page {page}, {all} batches"
+                delivered_text == text((0..=total).filter(|number| !lost_batches.contains(number))),
+                "page {page}, {total} batches"
             );
-            let listed: i64 = spool.losses(Wall(0)).unwrap().iter().map(|loss| loss.lines).sum();
-            assert_eq!(usize::try_from(listed), Ok(lost.len() * LINES));
+            let lost_lines: i64 = spool.losses(Wall(0)).unwrap().iter().map(|loss| loss.lines).sum();
+            assert_eq!(usize::try_from(lost_lines), Ok(lost_batches.len() * LINES));
             first += rows;
         }
     }
@@ -504,9 +589,11 @@ fn an_export_continues_while_batches_are_compacted_and_delivered() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = compacted(config(dir.path()), 1);
     add(&mut spool, ROUND..3 * ROUND);
-    let (filter, mut exported) = (BatchFilter { waiting: true, ..BatchFilter::default() }, Vec::new());
-    let show = |batch: StoredBatch| {
-        exported.extend(batch.lines.unwrap());
+
+    let filter = BatchFilter { waiting: true, ..BatchFilter::default() };
+    let mut exported_lines = Vec::new();
+    let on_batch = |batch: StoredBatch| {
+        exported_lines.extend(batch.lines.unwrap());
         match batch.number.seq {
             50 => spool.compact_all(),
             100 => drop(deliver(&mut spool, 0, Lane::Backlog, 0)),
@@ -514,6 +601,7 @@ fn an_export_continues_while_batches_are_compacted_and_delivered() {
         }
         Ok(())
     };
-    Inspection::open_own(dir.path()).unwrap().batches(&filter, show).unwrap();
-    assert!(exported == text(0..100).as_bytes());
+    Inspection::open_own(dir.path()).unwrap().batches(&filter, on_batch).unwrap();
+
+    assert!(exported_lines == text(0..100).as_bytes());
 }

@@ -6,7 +6,7 @@ use std::os::unix::fs::FileExt;
 
 use super::change::{change, take_ready, verify};
 use super::faults::{append_now, two_links};
-use super::hold::{deliver, holding};
+use super::hold::{deliver, holding, replay_command};
 use super::*;
 
 const BATCHES: usize = 100;
@@ -25,18 +25,18 @@ async fn drained(spool: Spool) -> usize {
         let mut lines = BTreeSet::new();
         for _ in 0..5 {
             while handle.inspect(|spool| !spool.records.salvages.is_empty()).await.unwrap() {}
+
             loop {
-                let leased = handle.read(lease).await.unwrap();
-                if leased.is_empty() {
+                let leases = handle.read(lease).await.unwrap();
+                if leases.is_empty() {
                     break;
                 }
-                for LeasedBatch { first, batch, .. } in leased {
-                    let mut text = Vec::new();
-                    batch.append_lines(&mut text).unwrap();
-                    lines.extend(String::from_utf8(text).unwrap().lines().map(str::to_owned));
-                    handle.end_lease(LINK, leases::key_of(first), Verdict::Delivered).unwrap();
+                for LeasedBatch { first, batch, .. } in leases {
+                    lines.extend(batch_text(&batch).lines().map(str::to_owned));
+                    handle.end_lease(LINK, key_of(first), Verdict::Delivered).unwrap();
                 }
             }
+
             handle.tick().await.unwrap();
         }
         lines.len()
@@ -49,18 +49,25 @@ async fn drained(spool: Spool) -> usize {
 async fn a_flipped_bit_costs_no_more_than_its_page() {
     let base = tempfile::tempdir().unwrap();
     let mut spool = Spool::open(config(base.path()), Wall(0)).unwrap();
-    (0..BATCHES).for_each(|number| append_now(&mut spool, &batch(number)));
+    for number in 0..BATCHES {
+        append_now(&mut spool, &batch(number));
+    }
     drop(spool);
     let file = fs::read(base.path().join("spool.db")).unwrap();
-    let mut state = 1_u64;
+
+    let mut random_state = 1_u64;
     for _ in 0..crate::cases::scaled(300) {
-        state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-        let bit = usize::try_from(state >> 20).unwrap() % (8 * file.len());
+        // A linear congruential generator, so that every run flips the same bits.
+        random_state =
+            random_state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+        let bit = usize::try_from(random_state >> 20).unwrap() % (8 * file.len());
+
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("spool.db");
         fs::write(&path, &file).unwrap();
-        let byte = [file[bit / 8] ^ 1 << (bit % 8)];
+        let byte = [file[bit / 8] ^ (1 << (bit % 8))];
         fs::File::options().write(true).open(&path).unwrap().write_all_at(&byte, (bit / 8) as u64).unwrap();
+
         let spool = match Spool::open(config(dir.path()), Wall(1_700_000_000_000)) {
             Ok(spool) => spool,
             Err(error) => panic!("bit {bit}: {error}"),
@@ -79,13 +86,17 @@ async fn a_flipped_bit_costs_no_more_than_its_page() {
 async fn a_column_with_a_corrupt_name_costs_nothing() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
-    (0..BATCHES).for_each(|number| append_now(&mut spool, &batch(number)));
+    for number in 0..BATCHES {
+        append_now(&mut spool, &batch(number));
+    }
     drop(spool);
+
     let path = dir.path().join("spool.db");
     let mut file = fs::read(&path).unwrap();
-    let name = file[..4096].windows(10).position(|text| text == b"bytes BLOB").unwrap();
-    file[name] ^= 1;
+    let name_offset = file[..4096].windows(10).position(|text| text == b"bytes BLOB").unwrap();
+    file[name_offset] ^= 1;
     fs::write(&path, file).unwrap();
+
     let spool = Spool::open(config(dir.path()), Wall(1_700_000_000_000)).unwrap();
     assert_eq!(drained(spool).await, BATCHES * LINES);
 }
@@ -105,25 +116,29 @@ fn a_deleted_file_is_written_again() {
     let path = dir.path().join("spool.db");
     let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
     append_now(&mut spool, "a 1 1\n");
+
     for suffix in ["", "-wal", "-shm"] {
         fs::remove_file(sqlite::with_suffix(&path, suffix)).unwrap();
     }
     fs::write(&path, "another file").unwrap();
     append_now(&mut spool, "b 1 1\n");
+
     // The agent must not stop while the file cannot be written, because it has the only copy.
-    let in_the_way = dir.path().join("spool.db.new/");
-    fs::create_dir(&in_the_way).unwrap();
+    let obstacle = dir.path().join("spool.db.new/");
+    fs::create_dir(&obstacle).unwrap();
     spool.tick(at(7), || false).unwrap();
-    fs::remove_dir(&in_the_way).unwrap();
+    fs::remove_dir(&obstacle).unwrap();
     assert_eq!(fs::read(&path).unwrap(), b"another file");
+
     spool.tick(at(7), || false).unwrap();
     append_now(&mut spool, "c 1 1\n");
     drop(spool);
     assert_eq!(fs::read(dir.path().join("spool.db.replaced-7")).unwrap(), b"another file");
+
     let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
     let mut lines = Vec::new();
-    for leased in spool.lease(LINK, Lane::Backlog, usize::MAX).unwrap() {
-        leased.batch.append_lines(&mut lines).unwrap();
+    for lease in spool.lease(LINK, Lane::Backlog, usize::MAX).unwrap() {
+        lease.batch.append_lines(&mut lines).unwrap();
     }
     assert_eq!(String::from_utf8(lines).unwrap(), "a 1 1\nb 1 1\nc 1 1\n");
 }
@@ -132,8 +147,10 @@ fn a_deleted_file_is_written_again() {
 fn a_deleted_directory_is_locked_again() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
+
     fs::remove_dir_all(dir.path()).unwrap();
     spool.tick(at(0), || false).unwrap();
+
     assert!(matches!(Spool::open(config(dir.path()), Wall(0)), Err(OpenError::Owned { .. })));
 }
 
@@ -152,9 +169,10 @@ fn damage_the_first(spool: &Spool) {
 
 /// Each link's lines that are lost to corruption, queued, and set aside.
 fn fates(spool: &Spool) -> Vec<[i64; 3]> {
-    let fate =
-        |link: &LinkReport| [link.dropped(DropReason::Corrupt), link.backlog, link.aside].map(|it| it.lines);
-    spool.report().unwrap().links.iter().map(fate).collect()
+    let line_counts = |link: &LinkReport| {
+        [link.dropped(DropReason::Corrupt), link.backlog, link.aside].map(|totals| totals.lines)
+    };
+    spool.report().unwrap().links.iter().map(line_counts).collect()
 }
 
 #[test]
@@ -162,12 +180,14 @@ fn a_corrupt_batch_is_a_loss_of_each_link_that_needs_it() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = with_two_batches(two_links(dir.path()));
     damage_the_first(&spool);
-    let faults = Inspection::open_own(dir.path()).unwrap().verify().unwrap();
-    assert_eq!(faults, ["batch 1: its data is missing or corrupt"]);
+    let errors = Inspection::open_own(dir.path()).unwrap().verify().unwrap();
+    assert_eq!(errors, ["batch 1: its data is missing or corrupt"]);
+
     let ((), log) = with_log(|| spool.read_ahead(LINK, Lane::Backlog, at(0)).unwrap());
     assert!(log.contains("ERROR") && log.contains("corrupt on disk"), "{log}");
     assert_eq!((take_ready(&spool), fates(&spool)), (vec![2], vec![[1, 1, 0]; 2]));
     assert_eq!(spool.losses(Wall(0)).unwrap().iter().filter(|loss| loss.reason == "corrupt").count(), 2);
+
     drop(spool);
     verify(dir.path());
 }
@@ -177,8 +197,10 @@ fn a_link_that_has_read_a_batch_before_the_corruption_delivers_it() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = with_two_batches(two_links(dir.path()));
     spool.read_ahead(LINK, Lane::Backlog, at(0)).unwrap();
+
     damage_the_first(&spool);
     spool.read_ahead(LinkIndex(1), Lane::Backlog, at(0)).unwrap();
+
     assert_eq!((take_ready(&spool), fates(&spool)), (vec![1], vec![[0, 2, 0], [1, 1, 0]]));
 }
 
@@ -188,12 +210,10 @@ fn a_corrupt_batch_that_a_released_version_has_set_aside_is_a_loss() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = with_two_batches(two_links(dir.path()));
     damage_the_first(&spool);
-    spool
-        .transact(|transaction| {
-            transaction.settle(LinkIndex(1), ids(1..=2), &Verdict::SetAside("checksum".to_owned()))
-        })
-        .unwrap();
+    let rejection = Verdict::SetAside("checksum".to_owned());
+    spool.transact(|transaction| transaction.settle(LinkIndex(1), ids(1..=2), &rejection)).unwrap();
     drop(spool);
+
     let mut spool = Spool::open(two_links(dir.path()), Wall(0)).unwrap();
     spool.tick(at(0), || false).unwrap();
     assert_eq!(fates(&spool), [[1, 1, 0], [1, 0, 1]]);
@@ -201,19 +221,15 @@ fn a_corrupt_batch_that_a_released_version_has_set_aside_is_a_loss() {
 
 #[test]
 fn a_replay_lists_a_corrupt_batch_as_a_loss() {
-    for pattern in [None, Some("*".to_owned())] {
+    for pattern in [None, Some("*")] {
         let dir = tempfile::tempdir().unwrap();
         let mut spool = with_two_batches(holding(two_links(dir.path())));
         deliver(&mut spool, 0, Lane::Backlog, 0);
         damage_the_first(&spool);
-        let action = ChangeAction::Replay {
-            confirmed_ms: Wall(0)..=Wall::MAX,
-            pattern,
-            only_once: false,
-            until_now: false,
-        };
-        let sent = change(&mut spool, Change { selection: Selection::default(), action, is_dry_run: false });
-        assert_eq!((sent[0].lines, fates(&spool)), (1, vec![[1, 1, 0]; 2]));
+
+        let summaries = change(&mut spool, replay_command(Wall(0)..=Wall::MAX, pattern));
+        assert_eq!(summaries[0].lines, 1);
+        assert_eq!(fates(&spool), [[1, 1, 0]; 2]);
         drop(spool);
         verify(dir.path());
     }
@@ -225,6 +241,7 @@ fn a_corrupt_size_costs_nothing() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = with_two_batches(config(dir.path()));
     spool.db.execute("UPDATE batch SET raw_bytes = 4 WHERE id = 1", []).unwrap();
+
     let mut lines = Vec::new();
     spool.lease(LINK, Lane::Backlog, usize::MAX).unwrap()[0].batch.append_lines(&mut lines).unwrap();
     assert_eq!(lines, b"a 1 1\nb 2 2\n");
@@ -235,10 +252,12 @@ fn a_corrupt_number_of_lines_is_corrected_once_the_next_hop_rejects_it() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = with_two_batches(config(dir.path()));
     spool.db.execute("UPDATE batch SET lines = 65 WHERE id = 1", []).unwrap();
+
     spool
         .transact(|transaction| transaction.settle(LINK, ids(1..=2), &Verdict::SetAside("lines".to_owned())))
         .unwrap();
     assert_eq!(fates(&spool), [[0, 0, 2]]);
+
     drop(spool);
     verify(dir.path());
 }
@@ -249,6 +268,7 @@ fn a_corrupt_number_of_lines_leaves_no_backlog() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = with_two_batches(config(dir.path()));
     spool.db.execute("UPDATE batch SET lines = 65 WHERE id = 1", []).unwrap();
+
     spool.transact(|transaction| transaction.settle(LINK, ids(1..=2), &Verdict::Delivered)).unwrap();
     assert_eq!(fates(&spool), [[0, 0, 0]]);
 }

@@ -2,10 +2,10 @@
 
 use super::*;
 
-fn dead_letter(from: &str, bytes: usize) -> NewDeadLetter {
+fn dead_letter(peer: &str, bytes: usize) -> NewDeadLetter {
     NewDeadLetter {
         at: Wall(0),
-        from: Sender { input: Input::Graphite, peer: from.into() },
+        from: Sender { input: Input::Graphite, peer: peer.into() },
         reason: "not a line".into(),
         line: vec![b'x'; bytes],
     }
@@ -30,9 +30,11 @@ fn small(dir: &Path) -> SpoolConfig {
 fn dead_letters_never_fill_the_spool() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = Spool::open(small(dir.path()), Wall(0)).unwrap();
+
     for _ in 0..100 {
         refuse(&mut spool, (0..100).map(|_| dead_letter("a", 4000)).collect());
     }
+
     assert!(!spool.is_full());
     let (rows, bytes) = kept(&spool);
     assert_eq!((rows, bytes), (524, 524 * 4000), "the most that fit into 2 MiB");
@@ -45,9 +47,11 @@ fn the_bound_holds_after_a_restart_and_the_newest_dead_letter_always_stays() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
     refuse(&mut spool, vec![dead_letter("a", 1 << 20), dead_letter("b", 1 << 20), dead_letter("c", 1 << 20)]);
+
     drop(spool);
     let mut spool = Spool::open(small(dir.path()), Wall(0)).unwrap();
     assert_eq!(kept(&spool), (2, 2 << 20), "the new bound is lower");
+
     refuse(&mut spool, vec![dead_letter("d", 3 << 20)]);
     assert_eq!(kept(&spool), (1, 3 << 20));
 }
@@ -57,13 +61,15 @@ fn a_failed_transaction_counts_no_dead_letters() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = Spool::open(small(dir.path()), Wall(0)).unwrap();
     let sealed = RawBatch { dead_letters: vec![dead_letter("a", 1 << 20); 2], ..RawBatch::default() }.seal(0);
+
     for _ in 0..3 {
-        let failed = spool.transact(|transaction| {
+        let result = spool.transact(|transaction| {
             transaction.append(&sealed)?;
             Err::<(), _>(rusqlite::Error::QueryReturnedNoRows)
         });
-        assert!(failed.is_err());
+        assert!(result.is_err());
     }
+
     refuse(&mut spool, vec![dead_letter("a", 1 << 20); 2]);
     assert_eq!(kept(&spool), (2, 2 << 20));
 }

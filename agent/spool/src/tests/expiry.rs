@@ -18,6 +18,7 @@ async fn batches_behind_many_leased_ones_expire() {
     append_many(&mut spool, 0..450, 0);
     spool.lease(LINK, Lane::Backlog, usize::MAX).unwrap();
     append_many(&mut spool, 450..460, 0);
+
     spool.drop_expired(at(2 * MINUTE_MS)).unwrap();
     assert_eq!(spool.report().unwrap().links[0].backlog.batches, 450);
 }
@@ -33,6 +34,7 @@ fn later_batches_expire_although_the_clock_jumped_before_them() {
     tables::owner::note_clock_jump(&spool.db, BatchId(5)).unwrap();
     deliver(&mut spool, 0, Lane::Backlog, 0);
     drop(spool);
+
     let mut spool = Spool::open(config, Wall(0)).unwrap();
     append_many(&mut spool, 0..3, 0);
     spool.drop_expired(at(2 * MINUTE_MS)).unwrap();
@@ -46,14 +48,18 @@ fn left_of(batches: &[(i64, i64)]) -> i64 {
     let mut config = config(dir.path());
     config.links[0].max_age = Some(Duration::from_secs(600));
     let mut spool = Spool::open(config.clone(), Wall(0)).unwrap();
-    let mut sealed = batches.iter().map(|(accepted, timestamp)| {
-        let accepted_at = Period::at(Wall(accepted * MINUTE_MS));
-        RawBatch { accepted_at, timestamps: (0, timestamp * 60), ..raw("a 1 1\n") }.seal(0)
+
+    let sealed_batches = batches.iter().map(|(accepted_minute, timestamp_minute)| {
+        let accepted_at = Period::at(Wall(accepted_minute * MINUTE_MS));
+        RawBatch { accepted_at, timestamps: (0, timestamp_minute * 60), ..raw("a 1 1\n") }.seal(0)
     });
-    spool.transact(|transaction| sealed.try_for_each(|sealed| transaction.append(&sealed))).unwrap();
+    append_in_one_commit(&mut spool, sealed_batches);
     drop(spool);
+
     let mut spool = Spool::open(config, Wall(100 * MINUTE_MS)).unwrap();
-    (0..20).for_each(|_| spool.drop_expired(at(100 * MINUTE_MS)).unwrap());
+    for _ in 0..20 {
+        spool.drop_expired(at(100 * MINUTE_MS)).unwrap();
+    }
     spool.report().unwrap().links[0].backlog.batches
 }
 
@@ -66,7 +72,8 @@ fn young_metrics_stay_although_a_skewed_clock_accepted_them() {
 
 #[test]
 fn old_batches_expire_behind_younger_ones() {
-    let (young, old) = (&[(99, 99); 1500][..], &[(5, 5)][..]);
+    let young: &[_] = &[(99, 99); 1500];
+    let old: &[_] = &[(5, 5)];
     assert_eq!(left_of(&[young, old, young, old].concat()), 3000);
 }
 
@@ -78,7 +85,9 @@ async fn an_expired_batch_does_not_leave_before_the_sweep_finds_it() {
     config.links[0].max_age = Some(Duration::from_secs(60));
     let mut spool = Spool::open(config, Wall(0)).unwrap();
     append_many(&mut spool, 0..10, 0);
+
     spool.read_ahead(LINK, Lane::Backlog, at(MINUTE_MS + 4)).unwrap();
+
     assert_eq!(take_ready(&spool), [5]);
     assert_eq!(spool.report().unwrap().links[0].dropped(DropReason::Expired).lines, 4);
     assert!(spool.in_memory.dropped_while_leased.is_empty());
@@ -92,7 +101,9 @@ fn a_batch_expires_although_it_was_read_ahead() {
     let mut spool = Spool::open(config, Wall(0)).unwrap();
     append_many(&mut spool, 0..10, 0);
     spool.read_ahead(LINK, Lane::Backlog, at(0)).unwrap();
+
     spool.drop_expired(at(2 * MINUTE_MS)).unwrap();
+
     assert_eq!(spool.report().unwrap().links[0].dropped(DropReason::Expired).lines, 10);
     assert!(take_ready(&spool).is_empty());
 }

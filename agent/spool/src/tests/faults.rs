@@ -34,6 +34,7 @@ fn every_commit_is_fsynced() {
     let pragma = |name| {
         spool.db.pragma_query_value(None, name, |row| row.get::<_, rusqlite::types::Value>(0)).unwrap()
     };
+
     assert_eq!(pragma("journal_mode"), rusqlite::types::Value::Text("wal".to_owned()));
     assert_eq!(pragma("synchronous"), rusqlite::types::Value::Integer(2), "FULL");
     assert_eq!(pragma("auto_vacuum"), rusqlite::types::Value::Integer(2), "INCREMENTAL");
@@ -43,6 +44,7 @@ fn every_commit_is_fsynced() {
 fn a_second_owner_gets_an_error_that_names_the_first() {
     let dir = tempfile::tempdir().unwrap();
     let _first = Spool::open(config(dir.path()), Wall(0)).unwrap();
+
     let error = open_error(dir.path());
     assert!(error.contains(&format!("is in use by process {}", std::process::id())), "{error}");
     assert!(error.contains("spool.dir"), "{error}");
@@ -52,10 +54,11 @@ fn a_second_owner_gets_an_error_that_names_the_first() {
 fn a_file_of_another_program_is_left_unchanged() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("spool.db");
-    let other = Connection::open(&path).unwrap();
-    other.execute_batch("CREATE TABLE photos (id INTEGER)").unwrap();
-    drop(other);
+    let foreign_db = Connection::open(&path).unwrap();
+    foreign_db.execute_batch("CREATE TABLE photos (id INTEGER)").unwrap();
+    drop(foreign_db);
     let before = fs::read(&path).unwrap();
+
     let error = open_error(dir.path());
     assert!(error.contains("is not a packetboat spool"), "{error}");
     assert_eq!(fs::read(&path).unwrap(), before);
@@ -69,8 +72,12 @@ fn a_file_with_a_newer_schema_is_left_unchanged() {
     let dir = tempfile::tempdir().unwrap();
     drop(Spool::open(config(dir.path()), Wall(0)).unwrap());
     let path = dir.path().join("spool.db");
-    fs::OpenOptions::new().write(true).open(&path).unwrap().write_all_at(&[0, 0, 0, 99], 60).unwrap();
+    let file = fs::OpenOptions::new().write(true).open(&path).unwrap();
+    let user_version_offset = 60;
+    file.write_all_at(&[0, 0, 0, 99], user_version_offset).unwrap();
+    drop(file);
     let before = fs::read(&path).unwrap();
+
     let error = open_error(dir.path());
     assert!(error.contains("schema version 99") && error.contains("reinstall the newer release"), "{error}");
     assert_eq!(fs::read(&path).unwrap(), before);
@@ -89,6 +96,7 @@ fn a_file_in_place_of_the_directory_is_named_in_the_error() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("spool");
     fs::write(&path, "").unwrap();
+
     for path in [path.clone(), path.join("below")] {
         let error = open_error(&path);
         assert!(error.contains(&format!("{} is not a directory", path.display())), "{error}");
@@ -100,6 +108,7 @@ fn an_interrupted_creation_is_repeated() {
     let dir = tempfile::tempdir().unwrap();
     fs::write(dir.path().join("spool.db.new"), "half a file").unwrap();
     fs::write(dir.path().join("spool.db"), "").unwrap();
+
     let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
     append_now(&mut spool, "a 1 1\n");
 }
@@ -109,47 +118,53 @@ fn an_interrupted_creation_is_repeated() {
 #[tokio::test]
 async fn a_corrupt_file_is_set_aside_and_salvaged() {
     // The first pages are the table roots. Corruption there may lose every batch.
-    for (damaged_page, lost_batches_max) in [(1, 100), (7, 100), (40, 20), (90, 20), (200, 20)] {
+    for (damaged_page, max_lost_batches) in [(1, 100), (7, 100), (40, 20), (90, 20), (200, 20)] {
         let dir = tempfile::tempdir().unwrap();
         let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
-        (0..100).for_each(|number| append_now(&mut spool, &noise(number)));
+        for number in 0..100 {
+            append_now(&mut spool, &noise(number));
+        }
         drop(spool);
+
         let file = fs::OpenOptions::new().write(true).open(dir.path().join("spool.db")).unwrap();
         file.write_all_at(&[0xa5; 3 * 4096], damaged_page * 4096).unwrap();
 
         let spool = Spool::open(config(dir.path()), Wall(1_700_000_000_000)).unwrap();
-        let drained = with_spool_thread(spool, async |handle| {
+        let delivered_text = with_spool_thread(spool, async |handle| {
             append(&handle, "after.the.damage 1 1\n").await;
             drain(&handle).await
         })
         .await;
-        assert!(drained.contains("after.the.damage 1 1\n"), "page {damaged_page}");
-        let lost = 100 * 200 + 1 - drained.lines().count();
-        assert!(lost <= lost_batches_max * 200, "page {damaged_page}: {lost} lines are lost");
+
+        assert!(delivered_text.contains("after.the.damage 1 1\n"), "page {damaged_page}");
+        let lost_lines = 100 * 200 + 1 - delivered_text.lines().count();
+        assert!(lost_lines <= max_lost_batches * 200, "page {damaged_page}: {lost_lines} lines are lost");
     }
 }
 
 pub(super) fn two_links(dir: &Path) -> SpoolConfig {
-    let mut two = config(dir);
-    two.links.push(LinkConfig { name: "archive".to_owned(), ..LinkConfig::default() });
-    two.link_sets = vec![
+    let mut config = config(dir);
+    config.links.push(LinkConfig { name: "archive".to_owned(), ..LinkConfig::default() });
+    config.link_sets = vec![
         LinkSet { queue: 0, links: vec![LINK, LinkIndex(1)] },
         LinkSet { queue: 0, links: vec![LinkIndex(1)] },
     ];
-    two
+    config
 }
 
 /// Writes a spool of twenty batches. One of them was dropped at a limit, for both links. The first link has
 /// delivered five of the others and set two aside. The second link still needs all nineteen.
 fn with_a_past(dir: &Path) {
     let mut spool = Spool::open(two_links(dir), Wall(0)).unwrap();
-    (0..20).for_each(|number| append_now(&mut spool, &noise(number)));
+    for number in 0..20 {
+        append_now(&mut spool, &noise(number));
+    }
     spool.transact(|transaction| transaction.drop_oldest(1, Wall(0))).unwrap();
+
     for number in 0..7 {
-        let leased = spool.lease(LINK, Lane::Backlog, 1).unwrap();
-        let rows = spool.links[0].leases.end(leases::key_of(leased[0].first)).unwrap();
-        let verdict = if number < 5 { Verdict::Delivered } else { Verdict::SetAside("disliked".to_owned()) };
-        spool.transact(|transaction| transaction.settle(LINK, rows, &verdict)).unwrap();
+        let leases = spool.lease(LINK, Lane::Backlog, 1).unwrap();
+        let outcome = if number < 5 { Verdict::Delivered } else { Verdict::SetAside("disliked".to_owned()) };
+        finish_lease(&mut spool, LINK, leases[0].first, &outcome);
     }
 }
 
@@ -159,26 +174,41 @@ fn after_a_salvage_the_counters_balance() {
     let dir = tempfile::tempdir().unwrap();
     with_a_past(dir.path());
     let file = fs::read(dir.path().join("spool.db")).unwrap();
-    let (mut losses, mut forgotten) = (0, 0);
+
+    let mut pages_with_loss = 0;
+    let mut lost_counters = 0;
     for page in 1..file.len() / 4096 {
         let dir = tempfile::tempdir().unwrap();
-        let mut damaged = file.clone();
-        damaged[page * 4096..][..4096].fill(0xa5);
-        fs::write(dir.path().join("spool.db"), damaged).unwrap();
+        let mut corrupt_file = file.clone();
+        corrupt_file[page * 4096..][..4096].fill(0xa5);
+        fs::write(dir.path().join("spool.db"), corrupt_file).unwrap();
+
         let mut spool = Spool::open(two_links(dir.path()), Wall(0)).unwrap();
         replace(&mut spool);
+
         let report = spool.report().unwrap();
         for link in &report.links {
-            let dropped: i64 = link.dropped_lines();
-            let known = link.delivered.lines + link.backlog.lines + link.aside.lines + dropped;
-            assert_eq!(accepted_for(&spool, &link.name), known, "page {page}, link {}: {link:?}", link.name);
-            forgotten += usize::from(report.accepted.lines != known);
+            let dropped_lines: i64 = link.dropped_lines();
+            let accounted_lines =
+                link.delivered.lines + link.backlog.lines + link.aside.lines + dropped_lines;
+            assert_eq!(
+                accepted_for(&spool, &link.name),
+                accounted_lines,
+                "page {page}, link {}: {link:?}",
+                link.name
+            );
+            if report.accepted.lines != accounted_lines {
+                lost_counters += 1;
+            }
         }
         assert_eq!(Inspection::open(dir.path()).unwrap().verify().unwrap(), [""; 0], "page {page}");
-        losses += usize::from(report.links.iter().any(|link| link.dropped(DropReason::Corrupt).lines > 0));
+        if report.links.iter().any(|link| link.dropped(DropReason::Corrupt).lines > 0) {
+            pages_with_loss += 1;
+        }
     }
-    assert!(losses > 20, "most pages hold lines: {losses}");
-    assert!(forgotten <= 1, "only a corrupt tally page loses counters: {forgotten}");
+
+    assert!(pages_with_loss > 20, "most pages hold lines: {pages_with_loss}");
+    assert!(lost_counters <= 1, "only a corrupt tally page loses counters: {lost_counters}");
 }
 
 fn accepted_for(spool: &Spool, link: &str) -> i64 {
@@ -195,13 +225,15 @@ fn a_batch_lost_to_a_corrupt_file_counts_as_dropped() {
     let mut spool = Spool::open(two_links(dir.path()), Wall(0)).unwrap();
     spool.db.execute("DELETE FROM body WHERE id = 10", []).unwrap();
     let before = spool.report().unwrap();
+
     replace(&mut spool);
+
     let after = spool.report().unwrap();
     for (before, after) in before.links.iter().zip(&after.links) {
-        let lost = after.dropped(DropReason::Corrupt);
-        assert_eq!((lost.batches, lost.lines), (1, 200), "{}", after.name);
+        let loss = after.dropped(DropReason::Corrupt);
+        assert_eq!((loss.batches, loss.lines), (1, 200), "{}", after.name);
         assert_eq!(after.backlog.lines, before.backlog.lines - 200);
-        assert_eq!(after.backlog.bytes, before.backlog.bytes - lost.bytes);
+        assert_eq!(after.backlog.bytes, before.backlog.bytes - loss.bytes);
         assert_eq!((after.delivered, after.aside), (before.delivered, before.aside));
     }
     assert_eq!(after.accepted, before.accepted);
@@ -212,12 +244,16 @@ fn a_batch_lost_to_a_corrupt_file_counts_as_dropped() {
 fn a_salvage_skips_large_gaps_between_ids() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
-    (1..=2).for_each(|number| append_now(&mut spool, &format!("m{number} 1 1\n")));
+    for number in 1..=2 {
+        append_now(&mut spool, &format!("m{number} 1 1\n"));
+    }
+
     spool.db.pragma_update(None, "foreign_keys", false).unwrap();
     for (table, column) in [("body", "id"), ("batch", "id"), ("delivery", "batch")] {
-        let far = format!("UPDATE {table} SET {column} = 1 << 60 WHERE {column} = 2");
-        assert_eq!(spool.db.execute(&far, []).unwrap(), 1);
+        let sql = format!("UPDATE {table} SET {column} = 1 << 60 WHERE {column} = 2");
+        assert_eq!(spool.db.execute(&sql, []).unwrap(), 1);
     }
+
     replace(&mut spool);
     assert_eq!(spool.report().unwrap().links[0].backlog.lines, 2);
 }
@@ -225,10 +261,11 @@ fn a_salvage_skips_large_gaps_between_ids() {
 /// Overwrites the root page of a table while the spool stays open.
 pub(super) fn damage_table(spool: &Spool, dir: &Path, table: &str) {
     spool.db.pragma(None, "wal_checkpoint", "TRUNCATE", |_| Ok(())).unwrap();
-    let root = "SELECT rootpage FROM sqlite_schema WHERE name = ?1";
-    let root: u64 = spool.db.query_row(root, [table], |row| row.get(0)).unwrap();
+    let sql = "SELECT rootpage FROM sqlite_schema WHERE name = ?1";
+    let root_page: u64 = spool.db.query_row(sql, [table], |row| row.get(0)).unwrap();
+
     let file = fs::OpenOptions::new().write(true).open(dir.join("spool.db")).unwrap();
-    file.write_all_at(&[0xa5; 4096], (root - 1) * 4096).unwrap();
+    file.write_all_at(&[0xa5; 4096], (root_page - 1) * 4096).unwrap();
 }
 
 /// One link has delivered a batch that another link still needs. If the salvage cannot determine which link delivered
@@ -237,53 +274,56 @@ pub(super) fn damage_table(spool: &Spool, dir: &Path, table: &str) {
 fn after_a_salvage_batches_that_wait_again_are_leased_again() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = Spool::open(two_links(dir.path()), Wall(0)).unwrap();
-    (1..=3).for_each(|number| append_now(&mut spool, &format!("m{number} 1 1\n")));
-    let leased = spool.lease(LINK, Lane::Backlog, 1).unwrap();
-    let had = spool.links[0].leases.end(leases::key_of(leased[0].first)).unwrap();
-    spool.transact(|transaction| transaction.settle(LINK, had, &Verdict::Delivered)).unwrap();
-    let out = spool.lease(LINK, Lane::Backlog, 1).unwrap();
-    assert_eq!((out[0].first.0, out[0].last.0), (2, 2));
-    let only_for_the_other = raw("m4 1 1\n").seal(1);
-    spool.transact(|transaction| transaction.append(&only_for_the_other)).unwrap();
+    for number in 1..=3 {
+        append_now(&mut spool, &format!("m{number} 1 1\n"));
+    }
+
+    let leases = spool.lease(LINK, Lane::Backlog, 1).unwrap();
+    finish_lease(&mut spool, LINK, leases[0].first, &Verdict::Delivered);
+    let in_flight = spool.lease(LINK, Lane::Backlog, 1).unwrap();
+    assert_eq!((in_flight[0].first.0, in_flight[0].last.0), (2, 2));
+    let archive_batch = raw("m4 1 1\n").seal(1);
+    spool.transact(|transaction| transaction.append(&archive_batch)).unwrap();
 
     damage_table(&spool, dir.path(), "delivery");
     replace(&mut spool);
-    let mut lease = |link: usize| {
+
+    let mut lease_all_rows = |link: usize| {
         let mut rows = Vec::new();
         while spool.links[link].leases.has_waiting(Lane::Backlog) {
-            rows.extend(
-                spool
-                    .lease(LinkIndex(link), Lane::Backlog, usize::MAX)
-                    .unwrap()
-                    .iter()
-                    .flat_map(|leased| leased.first.0..=leased.last.0),
-            );
+            for lease in spool.lease(LinkIndex(link), Lane::Backlog, usize::MAX).unwrap() {
+                rows.extend(lease.first.0..=lease.last.0);
+            }
         }
         rows
     };
-    assert_eq!(lease(0), [1, 3, 4]);
-    assert_eq!(lease(1), [1, 2, 3, 4]);
-    spool.take_back(LINK, &out);
-    let again = spool.lease(LINK, Lane::Backlog, usize::MAX).unwrap();
-    assert_eq!((again.len(), again[0].first.0, again[0].last.0), (1, 2, 2));
+    assert_eq!(lease_all_rows(0), [1, 3, 4]);
+    assert_eq!(lease_all_rows(1), [1, 2, 3, 4]);
+
+    spool.take_back(LINK, &in_flight);
+    let leases = spool.lease(LINK, Lane::Backlog, usize::MAX).unwrap();
+    assert_eq!((leases.len(), leases[0].first.0, leases[0].last.0), (1, 2, 2));
     assert!(!spool.links[0].leases.has_waiting(Lane::Backlog));
 }
 
-/// A verdict may still be on its way to the spool thread while the file is replaced, or while a limit drops
+/// An outcome may still be on its way to the spool thread while the file is replaced, or while a limit drops
 /// batches.
 #[test]
 fn a_confirmed_batch_is_neither_leased_nor_dropped_before_the_verdict_is_written() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
     append_now(&mut spool, "a 1 1\n");
-    let leased = spool.lease(LINK, Lane::Backlog, usize::MAX).unwrap();
-    let rows = spool.links[0].leases.end(leases::key_of(leased[0].first)).unwrap();
+    let leases = spool.lease(LINK, Lane::Backlog, usize::MAX).unwrap();
+    let rows = spool.links[0].leases.end(key_of(leases[0].first)).unwrap();
+
     replace(&mut spool);
     assert_eq!(spool.lease(LINK, Lane::Backlog, usize::MAX).unwrap().len(), 0);
+
     spool.transact(|transaction| transaction.drop_oldest(1, Wall(0))).unwrap();
     spool.transact(|transaction| transaction.settle(LINK, rows, &Verdict::Delivered)).unwrap();
     let link = &spool.report().unwrap().links[0];
     assert_eq!((link.delivered.lines, link.dropped(DropReason::SpoolLimit).lines), (1, 0));
+
     append_now(&mut spool, "b 1 1\n");
     assert_eq!(spool.lease(LINK, Lane::Backlog, usize::MAX).unwrap().len(), 1);
 }
@@ -292,13 +332,13 @@ fn a_confirmed_batch_is_neither_leased_nor_dropped_before_the_verdict_is_written
 async fn drain(handle: &SpoolHandle) -> String {
     while handle.inspect(|spool| !spool.records.salvages.is_empty()).await.unwrap() {}
     let mut source = SpoolSource::new(handle.clone(), LINK, Lane::Backlog);
-    let mut drained = String::new();
-    while handle.leases(LINK).has_waiting(Lane::Backlog) || !drained.contains("after.the.damage") {
+    let mut lines = String::new();
+    while handle.leases(LINK).has_waiting(Lane::Backlog) || !lines.contains("after.the.damage") {
         let lease = source.lease().await.unwrap();
-        drained.push_str(&lines_of(&lease));
+        lines.push_str(&lines_of(&lease));
         handle.end_lease(LINK, lease.end(), Verdict::Delivered).unwrap();
     }
-    drained
+    lines
 }
 
 /// After a power failure, the WAL may end at any byte. Every batch committed before that byte survives, in order.
@@ -306,27 +346,31 @@ async fn drain(handle: &SpoolHandle) -> String {
 fn the_log_may_be_truncated_at_any_byte() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
-    (0..10).for_each(|number| append_now(&mut spool, &format!("m{number} 1 1\n")));
+    for number in 0..10 {
+        append_now(&mut spool, &format!("m{number} 1 1\n"));
+    }
     let database = fs::read(dir.path().join("spool.db")).unwrap();
-    let log = fs::read(dir.path().join("spool.db-wal")).unwrap();
+    let wal = fs::read(dir.path().join("spool.db-wal")).unwrap();
 
-    let mut kept_before = 0;
-    for cut in (0..=log.len()).step_by(997).chain([log.len()]) {
+    let mut previous_batches = 0;
+    for wal_bytes in (0..=wal.len()).step_by(997).chain([wal.len()]) {
         let copy = tempfile::tempdir().unwrap();
         fs::write(copy.path().join("spool.db"), &database).unwrap();
-        fs::write(copy.path().join("spool.db-wal"), &log[..cut]).unwrap();
+        fs::write(copy.path().join("spool.db-wal"), &wal[..wal_bytes]).unwrap();
+
         let mut spool = Spool::open(config(copy.path()), Wall(0)).unwrap();
-        let kept = usize::try_from(spool.report().unwrap().accepted.batches).unwrap();
-        assert!(kept >= kept_before, "cut at {cut}");
-        kept_before = kept;
+        let batches = usize::try_from(spool.report().unwrap().accepted.batches).unwrap();
+        assert!(batches >= previous_batches, "cut at {wal_bytes}");
+        previous_batches = batches;
+
         let mut lines = Vec::new();
-        for leased in spool.lease(LINK, Lane::Backlog, usize::MAX).unwrap() {
-            leased.batch.append_lines(&mut lines).unwrap();
+        for lease in spool.lease(LINK, Lane::Backlog, usize::MAX).unwrap() {
+            lease.batch.append_lines(&mut lines).unwrap();
         }
-        let expected: String = (0..kept).map(|number| format!("m{number} 1 1\n")).collect();
-        assert_eq!(String::from_utf8(lines).unwrap(), expected, "cut at {cut}");
+        let expected: String = (0..batches).map(|number| format!("m{number} 1 1\n")).collect();
+        assert_eq!(String::from_utf8(lines).unwrap(), expected, "cut at {wal_bytes}");
     }
-    assert_eq!(kept_before, 10);
+    assert_eq!(previous_batches, 10);
 }
 
 #[test]
@@ -336,34 +380,36 @@ fn incorrect_counters_are_found() {
     append_now(&mut spool, "a 1 1\n");
     let verify = || Inspection::open(dir.path()).unwrap().verify().unwrap();
     assert_eq!(verify(), [""; 0]);
+
     spool.db.execute("UPDATE tally SET lines = 7 WHERE reason = 'backlog'", []).unwrap();
-    let faults = verify();
-    assert_eq!(faults.len(), 2);
-    assert_eq!(faults[1], "link eu: accepted 1 lines, but 7 are delivered, dropped or still in the spool");
-    assert!(faults[0].starts_with("link eu, backlog: found 1 lines in 1 batches"), "{faults:?}");
-    assert!(faults[0].contains("but the counters show 7 lines"), "{faults:?}");
+    let errors = verify();
+    assert_eq!(errors.len(), 2);
+    assert_eq!(errors[1], "link eu: accepted 1 lines, but 7 are delivered, dropped or still in the spool");
+    assert!(errors[0].starts_with("link eu, backlog: found 1 lines in 1 batches"), "{errors:?}");
+    assert!(errors[0].contains("but the counters show 7 lines"), "{errors:?}");
 }
 
 #[test]
 fn a_spool_at_its_limit_rejects_until_it_is_drained() {
     let dir = tempfile::tempdir().unwrap();
-    let mut small = config(dir.path());
-    small.max_size_bytes = Some(4 << 20);
-    let mut spool = Spool::open(small, Wall(0)).unwrap();
+    let mut config = config(dir.path());
+    config.max_size_bytes = Some(4 << 20);
+    let mut spool = Spool::open(config, Wall(0)).unwrap();
+
     let mut number = 0;
     while !spool.is_full() {
         append_now(&mut spool, &noise(number));
         number += 1;
         assert!(number < 10_000, "the spool never fills up");
     }
+
     loop {
-        let leased = spool.lease(LINK, Lane::Backlog, 1 << 20).unwrap();
-        if leased.is_empty() {
+        let leases = spool.lease(LINK, Lane::Backlog, 1 << 20).unwrap();
+        if leases.is_empty() {
             break;
         }
-        for leased in leased {
-            let rows = spool.links[0].leases.end(leases::key_of(leased.first)).unwrap();
-            spool.transact(|transaction| transaction.settle(LINK, rows, &Verdict::Delivered)).unwrap();
+        for lease in leases {
+            finish_lease(&mut spool, LINK, lease.first, &Verdict::Delivered);
         }
     }
     assert!(!spool.is_full());
@@ -373,17 +419,19 @@ fn a_spool_at_its_limit_rejects_until_it_is_drained() {
 #[test]
 fn drop_oldest_drops_and_counts_the_oldest_batch_without_a_lease() {
     let dir = tempfile::tempdir().unwrap();
-    let mut small = config(dir.path());
-    small.max_size_bytes = Some(4 << 20);
-    small.when_full = WhenFull::DropOldest;
-    let mut spool = Spool::open(small, Wall(0)).unwrap();
+    let mut config = config(dir.path());
+    config.max_size_bytes = Some(4 << 20);
+    config.when_full = WhenFull::DropOldest;
+    let mut spool = Spool::open(config, Wall(0)).unwrap();
     append_now(&mut spool, "leased.first 1 1\n");
-    let leased = spool.lease(LINK, Lane::Backlog, 1).unwrap();
+    let leases = spool.lease(LINK, Lane::Backlog, 1).unwrap();
+
     for number in 0..1000 {
         let sealed = raw(&noise(number)).seal(0);
         ingest(&mut spool, &sealed);
         assert!(spool.usage().unwrap().pages_bytes < 4 << 20);
     }
+
     let report = spool.report().unwrap();
     let link = &report.links[0];
     assert!(link.dropped(DropReason::SpoolLimit).lines > 0);
@@ -395,8 +443,7 @@ fn drop_oldest_drops_and_counts_the_oldest_batch_without_a_lease() {
     assert!(!spool.is_full());
 
     // The leased batch is still there, and its receipt counts.
-    let rows = spool.links[0].leases.end(leases::key_of(leased[0].first)).unwrap();
-    spool.transact(|transaction| transaction.settle(LINK, rows, &Verdict::Delivered)).unwrap();
+    finish_lease(&mut spool, LINK, leases[0].first, &Verdict::Delivered);
     assert_eq!(spool.report().unwrap().links[0].delivered.lines, 1);
 }
 
@@ -406,15 +453,16 @@ fn a_late_receipt_for_a_dropped_batch_counts_it_as_delivered() {
     let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
     append_now(&mut spool, "a 1 1\n");
     append_now(&mut spool, "b 2 2\n");
-    let leased = spool.lease(LINK, Lane::Backlog, usize::MAX).unwrap();
+    let leases = spool.lease(LINK, Lane::Backlog, usize::MAX).unwrap();
+
     spool.transact(|transaction| transaction.drop_oldest(1, Wall(0))).unwrap();
     assert_eq!(
         spool.report().unwrap().links[0].dropped(DropReason::SpoolLimit).lines,
         1,
         "the limit drops leased batches only if no others are left"
     );
-    let rows = spool.links[0].leases.end(leases::key_of(leased[0].first)).unwrap();
-    spool.transact(|transaction| transaction.settle(LINK, rows, &Verdict::Delivered)).unwrap();
+
+    finish_lease(&mut spool, LINK, leases[0].first, &Verdict::Delivered);
     let report = spool.report().unwrap();
     assert_eq!(report.links[0].dropped(DropReason::SpoolLimit).lines, 0);
     assert_eq!(report.links[0].delivered.lines, 2);
@@ -426,18 +474,25 @@ fn a_failed_transaction_changes_nothing_in_memory() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
     append_now(&mut spool, "a 1 1\n");
-    let leased = spool.lease(LINK, Lane::Backlog, usize::MAX).unwrap();
-    let fail = || Err::<(), _>(rusqlite::Error::QueryReturnedNoRows);
-    let failed = spool.transact(|transaction| transaction.drop_oldest(1, Wall(0)).and_then(|_| fail()));
-    assert!(failed.is_err());
+    let leases = spool.lease(LINK, Lane::Backlog, usize::MAX).unwrap();
+
+    let result = spool.transact(|transaction| {
+        transaction.drop_oldest(1, Wall(0))?;
+        Err::<(), _>(rusqlite::Error::QueryReturnedNoRows)
+    });
+    assert!(result.is_err());
     assert_eq!(spool.in_memory.dropped_while_leased.len(), 0);
+
     spool.transact(|transaction| transaction.drop_oldest(1, Wall(0))).unwrap();
-    let rows = spool.links[0].leases.end(leases::key_of(leased[0].first)).unwrap();
-    let delivered = Verdict::Delivered;
-    let failed = spool
-        .transact(|transaction| transaction.settle(LINK, rows.clone(), &delivered).and_then(|()| fail()));
-    assert!(failed.is_err());
-    spool.transact(|transaction| transaction.settle(LINK, rows, &delivered)).unwrap();
+    let rows = spool.links[0].leases.end(key_of(leases[0].first)).unwrap();
+    let outcome = Verdict::Delivered;
+    let result = spool.transact(|transaction| {
+        transaction.settle(LINK, rows.clone(), &outcome)?;
+        Err::<(), _>(rusqlite::Error::QueryReturnedNoRows)
+    });
+    assert!(result.is_err());
+
+    spool.transact(|transaction| transaction.settle(LINK, rows, &outcome)).unwrap();
     assert_eq!(spool.report().unwrap().links[0].delivered.lines, 1);
     assert_eq!(spool.in_memory.dropped_while_leased.len(), 0);
 }
@@ -448,14 +503,16 @@ fn a_batch_dropped_while_leased_is_forgotten_on_release() {
     let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
     append_now(&mut spool, "a 1 1\n");
     append_now(&mut spool, "b 2 2\n");
-    let leased = spool.lease(LINK, Lane::Backlog, usize::MAX).unwrap();
+    let leases = spool.lease(LINK, Lane::Backlog, usize::MAX).unwrap();
+
     spool.transact(|transaction| transaction.drop_oldest(1, Wall(0))).unwrap();
     assert_eq!(
         spool.in_memory.dropped_while_leased.len(),
         1,
         "a receipt for the dropped batch may still come"
     );
-    spool.take_back(LINK, &leased);
+
+    spool.take_back(LINK, &leases);
     assert_eq!(
         spool.lease(LINK, Lane::Backlog, usize::MAX).unwrap().len(),
         1,
@@ -472,19 +529,22 @@ fn a_batch_dropped_while_leased_is_forgotten_on_release() {
 #[test]
 fn a_link_at_its_own_limit_drops_only_its_own_oldest_batches() {
     let dir = tempfile::tempdir().unwrap();
-    let mut two = config(dir.path());
-    two.links.push(LinkConfig {
+    let mut both_links = config(dir.path());
+    both_links.links.push(LinkConfig {
         name: "archive".to_owned(),
         max_size_bytes: Some(20_000),
         ..LinkConfig::default()
     });
-    two.link_sets = vec![LinkSet { queue: 0, links: vec![LINK, LinkIndex(1)] }];
-    let mut spool = Spool::open(two, Wall(0)).unwrap();
+    both_links.link_sets = vec![LinkSet { queue: 0, links: vec![LINK, LinkIndex(1)] }];
+    let mut spool = Spool::open(both_links, Wall(0)).unwrap();
     let append = |spool: &mut Spool, number| {
         let sealed = raw(&noise(number)).seal(0);
         ingest(spool, &sealed);
     };
-    (0..50).for_each(|number| append(&mut spool, number));
+
+    for number in 0..50 {
+        append(&mut spool, number);
+    }
     let report = spool.report().unwrap();
     assert_eq!(report.links[0].backlog.batches, 50);
     let archive = &report.links[1];
@@ -493,13 +553,14 @@ fn a_link_at_its_own_limit_drops_only_its_own_oldest_batches() {
 
     // An operator moves the other backlog here, and the next append must not drop it.
     drop(spool);
-    let mut only = config(dir.path());
-    only.links = vec![LinkConfig {
+    let mut archive_only = config(dir.path());
+    archive_only.links = vec![LinkConfig {
         name: "archive".to_owned(),
         max_size_bytes: Some(20_000),
         ..LinkConfig::default()
     }];
-    let mut spool = Spool::open(only, Wall(0)).unwrap();
+    let mut spool = Spool::open(archive_only, Wall(0)).unwrap();
+
     super::change::change(
         &mut spool,
         super::change::all_of("eu", ChangeAction::MoveTo("archive".to_owned())),

@@ -1,17 +1,19 @@
 //! A spool without space: on a full disk, or at its own limit.
 
 use super::*;
-use crate::tests::faults::noise;
-
-fn append_now(spool: &mut Spool, lines: &str) {
-    let sealed = raw(lines).seal(0);
-    spool.transact(|transaction| transaction.append(&sealed)).unwrap();
-}
+use crate::tests::faults::{append_now, noise};
 
 /// Stops the file from growing, as a full disk does.
 fn fill_the_disk(spool: &Spool) {
     let pages: i64 = spool.db.pragma_query_value(None, "page_count", |row| row.get(0)).unwrap();
     spool.db.pragma_update(None, "max_page_count", pages).unwrap();
+}
+
+/// Lets the file grow again. The disk itself was never full.
+async fn allow_file_growth(handle: &SpoolHandle) {
+    let result =
+        handle.inspect(|spool| spool.db.pragma_update(None, "max_page_count", 1 << 20)).await.unwrap();
+    result.unwrap();
 }
 
 async fn try_append(handle: &SpoolHandle, lines: &str) -> Result<(), CommitError> {
@@ -24,10 +26,12 @@ async fn a_full_disk_rejects_new_batches_and_the_backlog_still_drains() {
     let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
     append_now(&mut spool, "kept 1 1\n");
     fill_the_disk(&spool);
+
     with_spool_thread(spool, async |handle| {
         assert!(!handle.full().all());
         assert_eq!(try_append(&handle, &noise(1)).await, Err(CommitError::Full));
         assert!(!dir.path().join("spool.reserve").exists(), "the reserve is released");
+
         // This line would fit into an existing page. But that space is kept for the writes that confirm
         // deliveries.
         assert_eq!(try_append(&handle, "a 1 1\n").await, Err(CommitError::Full));
@@ -39,12 +43,7 @@ async fn a_full_disk_rejects_new_batches_and_the_backlog_still_drains() {
         let report = handle.inspect(|spool| spool.report().unwrap()).await.unwrap();
         assert_eq!((report.links[0].backlog.lines, report.links[0].delivered.lines), (0, 1));
 
-        // Lets the file grow again. The disk itself was never full here.
-        handle
-            .inspect(|spool| spool.db.pragma_update(None, "max_page_count", 1 << 20))
-            .await
-            .unwrap()
-            .unwrap();
+        allow_file_growth(&handle).await;
         handle.tick().await.unwrap();
         handle.room(DEFAULT_QUEUE).await;
         assert_eq!(try_append(&handle, &noise(2)).await, Ok(()));
@@ -59,6 +58,7 @@ async fn after_a_failed_commit_the_spool_accepts_no_later_batch_of_that_session(
     let dir = tempfile::tempdir().unwrap();
     let spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
     fill_the_disk(&spool);
+
     with_spool_thread(spool, async |handle| {
         let chain = CommitChain::default();
         let append_in_chain = async |lines: String| {
@@ -68,11 +68,8 @@ async fn after_a_failed_commit_the_spool_accepts_no_later_batch_of_that_session(
             commit.settled().await
         };
         assert_eq!(append_in_chain(noise(1)).await, Err(CommitError::Full));
-        handle
-            .inspect(|spool| spool.db.pragma_update(None, "max_page_count", 1 << 20))
-            .await
-            .unwrap()
-            .unwrap();
+
+        allow_file_growth(&handle).await;
         handle.tick().await.unwrap();
         handle.room(DEFAULT_QUEUE).await;
         assert_eq!(append_in_chain(noise(2)).await, Err(CommitError::Full));
@@ -83,10 +80,10 @@ async fn after_a_failed_commit_the_spool_accepts_no_later_batch_of_that_session(
 
 /// Fills the loss list so that no further entry fits.
 fn fill_the_list(spool: &Spool) {
-    let entry = "INSERT INTO loss (link, reason, began_ms, ended_ms, batches, lines, accepted_first_ms, accepted_last_ms)
+    let sql = "INSERT INTO loss (link, reason, began_ms, ended_ms, batches, lines, accepted_first_ms, accepted_last_ms)
                  VALUES (1, hex(zeroblob(?1)), 0, 0, 0, 0, 0, 0)";
     for bytes in [500, 50, 1] {
-        while spool.db.execute(entry, [bytes]).is_ok() {}
+        while spool.db.execute(sql, [bytes]).is_ok() {}
     }
 }
 
@@ -96,20 +93,20 @@ async fn losses_over_udp_are_listed_once_a_full_disk_has_space() {
     let spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
     fill_the_disk(&spool);
     fill_the_list(&spool);
+
     with_spool_thread(spool, async |handle| {
-        let lost = async || {
+        let read_losses = async || {
             let losses = handle.inspect(|spool| spool.losses(Wall(0)).unwrap()).await.unwrap();
             losses.into_iter().filter(|loss| loss.reason == "spool_full").collect::<Vec<_>>()
         };
+
         handle.lose(DropReason::SpoolFull, 2, Wall(1000));
-        assert_eq!(lost().await, []);
+        assert_eq!(read_losses().await, []);
+
         handle.lose(DropReason::SpoolFull, 3, Wall(3000));
-        handle
-            .inspect(|spool| spool.db.pragma_update(None, "max_page_count", 1 << 20))
-            .await
-            .unwrap()
-            .unwrap();
-        let [loss] = &lost().await[..] else { panic!("one loss") };
+        allow_file_growth(&handle).await;
+
+        let [loss] = &read_losses().await[..] else { panic!("one loss") };
         assert_eq!((loss.lines, loss.accepted_first_ms, loss.accepted_last_ms), (5, Wall(1000), Wall(3000)));
         let report = handle.inspect(|spool| spool.report().unwrap()).await.unwrap();
         assert_eq!(report.dropped[&DropReason::SpoolFull].lines, 5);
@@ -125,8 +122,11 @@ fn small(dir: &Path) -> SpoolConfig {
 async fn a_spool_that_starts_full_reports_it_at_once() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
-    (0..1000).for_each(|number| append_now(&mut spool, &noise(number)));
+    for number in 0..1000 {
+        append_now(&mut spool, &noise(number));
+    }
     drop(spool);
+
     let spool = Spool::open(small(dir.path()), Wall(0)).unwrap();
     let (handle, _worker) = SpoolHandle::new(spool, Arc::new(()), Clock::system());
     assert!(handle.full().all());
@@ -141,6 +141,7 @@ fn a_spool_that_is_full_only_of_its_log_empties_the_log() {
     let mut reader = Connection::open(dir.path().join("spool.db")).unwrap();
     let snapshot = reader.transaction().unwrap();
     snapshot.query_row("SELECT count(*) FROM batch", [], |_| Ok(())).unwrap();
+
     for number in 0.. {
         append_now(&mut spool, &noise(number));
         let id = spool.records.next_id.previous();
@@ -149,9 +150,13 @@ fn a_spool_that_is_full_only_of_its_log_empties_the_log() {
             break;
         }
     }
+
     // The first tick clears the `was_used` flag. The second finds the spool idle.
-    (0..2).for_each(|_| spool.tick(at(0), || false).unwrap());
+    for _ in 0..2 {
+        spool.tick(at(0), || false).unwrap();
+    }
     assert!(spool.is_full(), "the log stays while a reader needs it");
+
     drop(snapshot);
     spool.tick(at(0), || false).unwrap();
     assert!(!spool.is_full());
@@ -167,26 +172,33 @@ fn a_reader_of_the_file_causes_rejections_and_no_drops() {
     let mut reader = Connection::open(dir.path().join("spool.db")).unwrap();
     let snapshot = reader.transaction().unwrap();
     snapshot.query_row("SELECT count(*) FROM batch", [], |_| Ok(())).unwrap();
+
     for number in 0..2000 {
         let sealed = raw(&noise(number)).seal(0);
         let id = spool.records.next_id;
-        spool
-            .transact(|transaction| {
-                transaction.append(&sealed)?;
-                if id.0 > BACKLOG { transaction.settle(LINK, id..=id, &Verdict::Delivered) } else { Ok(()) }
-            })
-            .unwrap();
+        let result = spool.transact(|transaction| {
+            transaction.append(&sealed)?;
+            if id.0 > BACKLOG {
+                transaction.settle(LINK, id..=id, &Verdict::Delivered)?;
+            }
+            Ok(())
+        });
+        result.unwrap();
+
         work(&mut spool);
         if spool.is_full() {
             break;
         }
     }
+
     assert!(spool.is_full());
     let link = &spool.report().unwrap().links[0];
     assert_eq!((link.backlog.batches, link.dropped_lines()), (BACKLOG, 0));
 
     spool.tick(at(0), || false).unwrap();
-    assert!(spool.is_full() && spool.disk.reader_warnings.recovered(tokio::time::Instant::now()).is_some());
+    assert!(spool.is_full());
+    assert!(spool.disk.reader_warnings.recovered(tokio::time::Instant::now()).is_some());
+
     drop(snapshot);
     spool.tick(at(0), || false).unwrap();
     assert!(!spool.is_full());
@@ -196,7 +208,9 @@ fn a_reader_of_the_file_causes_rejections_and_no_drops() {
 fn a_stale_lock_file_is_overwritten_completely() {
     let dir = tempfile::tempdir().unwrap();
     std::fs::write(dir.path().join("spool.lock"), "12345678901234567890\n").unwrap();
+
     let _spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
+
     let owner = std::fs::read_to_string(dir.path().join("spool.lock")).unwrap();
     assert_eq!(owner, format!("{}\n", std::process::id()));
 }
@@ -210,10 +224,12 @@ async fn confirmations_cause_no_drops() {
     for seed in 0..1000 {
         append_now(&mut spool, &noise(seed));
     }
+
     let config = spool.config.clone();
     drop(spool);
     let spool = Spool::open(config, Wall(0)).unwrap();
     assert!(spool.budget.excess_bytes() > 0, "the appends exceeded the limit");
+
     with_spool_thread(spool, async |handle| {
         let lease = SpoolSource::new(handle.clone(), LINK, Lane::Backlog).lease().await.unwrap();
         handle.end_lease(LINK, lease.end(), Verdict::Delivered).unwrap();
@@ -221,6 +237,7 @@ async fn confirmations_cause_no_drops() {
         let link = &report.links[0];
         assert!(link.delivered.batches > 0);
         assert_eq!(link.dropped(DropReason::SpoolLimit).batches, 0);
+
         assert_eq!(try_append(&handle, &noise(1001)).await, Ok(()));
         handle.inspect(work).await.unwrap();
         let report = handle.inspect(|spool| spool.report().unwrap()).await.unwrap();
@@ -241,9 +258,11 @@ async fn a_full_queue_stops_no_other_queue() {
     config.queues.push(QueueConfig { name: "/queue/billing".to_owned(), refuse_at_bytes: None });
     config.links.push(LinkConfig { name: "eu:/queue/billing".to_owned(), ..LinkConfig::default() });
     config.link_sets.push(LinkSet { queue: 1, links: vec![LinkIndex(1)] });
-    let queues = Vec::from_iter(config.queues.iter().map(|queue| queue.name.clone()));
+    let queues: Vec<_> = config.queues.iter().map(|queue| queue.name.clone()).collect();
+
     with_spool_thread(Spool::open(config, Wall(0)).unwrap(), async |handle| {
         assert_eq!(*handle.full().among(&queues), [false, false]);
+
         append(&handle, "a 1 1\n").await;
         handle.inspect(|_| ()).await.unwrap();
         assert_eq!(*handle.full().among(&queues), [true, false]);
@@ -265,6 +284,7 @@ fn a_full_disk_gets_the_pages_that_the_file_has_returned() {
     spool.db.execute_batch("CREATE TABLE drained AS SELECT zeroblob(1000000)").unwrap();
     spool.give_up_reserve();
     assert!(spool.disk.file.database_bytes() > 1_000_000);
+
     spool.db.execute_batch("DROP TABLE drained").unwrap();
     spool.db.pragma_query(None, "incremental_vacuum", |_| Ok(())).unwrap();
     spool.regain_disk_space().unwrap();

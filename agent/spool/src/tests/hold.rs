@@ -7,13 +7,11 @@ use topology::model::Hold;
 use super::change::{append_many, change, verify};
 use super::faults::{append_now, noise, two_links};
 use super::*;
-use crate::leases::key_of;
 
 const HOUR_MS: i64 = 3600 * 1000;
 
 /// Makes the first link hold confirmed batches for one hour.
-pub(super) fn holding(config: SpoolConfig) -> SpoolConfig {
-    let mut config = config;
+pub(super) fn holding(mut config: SpoolConfig) -> SpoolConfig {
     config.links[0].hold = Some(Hold { time: Duration::from_secs(3600), max_size_bytes: None });
     config
 }
@@ -22,33 +20,39 @@ pub(super) fn holding(config: SpoolConfig) -> SpoolConfig {
 pub(super) fn deliver(spool: &mut Spool, link: usize, lane: Lane, at_ms: i64) -> String {
     let mut lines = Vec::new();
     while spool.links[link].leases.has_waiting(lane) {
-        for leased in spool.lease(LinkIndex(link), lane, usize::MAX).unwrap() {
-            leased.batch.append_lines(&mut lines).unwrap();
-            let rows = spool.links[link].leases.end(key_of(leased.first)).unwrap();
-            let confirmed = spool.transact(|transaction| {
+        for lease in spool.lease(LinkIndex(link), lane, usize::MAX).unwrap() {
+            lease.batch.append_lines(&mut lines).unwrap();
+            let rows = spool.links[link].leases.end(key_of(lease.first)).unwrap();
+            let result = spool.transact(|transaction| {
                 transaction.note_confirmed(LinkIndex(link), Wall(at_ms))?;
                 transaction.settle(LinkIndex(link), rows, &Verdict::Delivered)
             });
-            confirmed.unwrap();
+            result.unwrap();
         }
     }
     String::from_utf8(lines).unwrap()
 }
 
-fn replay(spool: &mut Spool, confirmed_ms: (i64, i64), pattern: Option<&str>) -> Vec<Touched> {
-    let (from_ms, to_ms) = confirmed_ms;
+/// A command that replays the batches confirmed in the given period, even if they were replayed before.
+pub(super) fn replay_command(confirmed_at: RangeInclusive<Wall>, pattern: Option<&str>) -> Change {
     let action = ChangeAction::Replay {
-        confirmed_ms: Wall(from_ms)..=Wall(to_ms),
+        confirmed_ms: confirmed_at,
         pattern: pattern.map(str::to_owned),
         only_once: false,
         until_now: false,
     };
-    let selection = Selection::default();
-    let planned =
-        change(spool, Change { selection: selection.clone(), action: action.clone(), is_dry_run: true });
-    let replayed = change(spool, Change { selection, action, is_dry_run: false });
-    assert_eq!(replayed, planned, "the dry run announces what is done");
-    replayed
+    Change { selection: Selection::default(), action, is_dry_run: false }
+}
+
+/// Runs a replay, and checks that a dry run predicts its result.
+fn replay(spool: &mut Spool, confirmed_ms: RangeInclusive<i64>, pattern: Option<&str>) -> Vec<Touched> {
+    let (from_ms, to_ms) = confirmed_ms.into_inner();
+    let command = || replay_command(Wall(from_ms)..=Wall(to_ms), pattern);
+
+    let dry_run = change(spool, Change { is_dry_run: true, ..command() });
+    let summaries = change(spool, command());
+    assert_eq!(summaries, dry_run, "the dry run announces what is done");
+    summaries
 }
 
 /// A link's held, queued and delivered line counts.
@@ -67,22 +71,25 @@ fn a_replay_sends_again_what_was_confirmed_in_that_time() {
     }
     assert_eq!(counts(&spool, 0), [30, 0, 30]);
 
-    assert_eq!(replay(&mut spool, (60_000, 119_000), None)[0].lines, 10);
+    assert_eq!(replay(&mut spool, 60_000..=119_000, None)[0].lines, 10);
     assert_eq!(counts(&spool, 0), [20, 10, 30]);
+
     let first = spool.lease(LINK, Lane::Backlog, 1).unwrap().remove(0);
-    let label = first.batch.label.clone().unwrap();
+    let origin = first.batch.label.clone().unwrap();
     assert!(
-        label.epoch != spool.records.epoch && first.batch.parts[0].seq == 1,
+        origin.epoch != spool.records.epoch && first.batch.parts[0].seq == 1,
         "the next hop must not know the number"
     );
+
     spool.take_back(LINK, &[first]);
     let lines = deliver(&mut spool, 0, Lane::Backlog, HOUR_MS);
     assert_eq!(lines, (10..20).map(|number| format!("m{number} 1 1\n")).collect::<String>());
     assert_eq!(counts(&spool, 0), [30, 0, 40]);
 
-    assert_eq!(replay(&mut spool, (60_000, 119_000), None)[0].lines, 10, "the first delivery still counts");
+    assert_eq!(replay(&mut spool, 60_000..=119_000, None)[0].lines, 10, "the first delivery still counts");
     deliver(&mut spool, 0, Lane::Backlog, HOUR_MS);
-    assert_eq!(replay(&mut spool, (HOUR_MS, HOUR_MS), None)[0].lines, 10);
+    assert_eq!(replay(&mut spool, HOUR_MS..=HOUR_MS, None)[0].lines, 10);
+
     drop(spool);
     verify(dir.path());
 }
@@ -94,20 +101,16 @@ fn an_interrupted_replay_continues_after_a_restart() {
     let mut spool = Spool::open(holding(config(dir.path())), Wall(0)).unwrap();
     append_many(&mut spool, 0..450, 0);
     deliver(&mut spool, 0, Lane::Backlog, 1000);
-    let action = ChangeAction::Replay {
-        confirmed_ms: Wall(0)..=Wall(1000),
-        pattern: None,
-        only_once: false,
-        until_now: false,
-    };
-    let all = Change { selection: Selection::default(), action, is_dry_run: false };
-    let mut progress = spool.begin_change(all).unwrap();
+
+    let mut progress = spool.begin_change(replay_command(Wall(0)..=Wall(1000), None)).unwrap();
     assert!(spool.change_slice(&mut progress, Wall(0)).unwrap());
     drop(spool);
     let mut spool = Spool::open(holding(config(dir.path())), Wall(0)).unwrap();
     assert_eq!(counts(&spool, 0), [250, 200, 450]);
-    assert_eq!(replay(&mut spool, (0, 1000), None)[0].lines, 250);
+
+    assert_eq!(replay(&mut spool, 0..=1000, None)[0].lines, 250);
     assert_eq!(deliver(&mut spool, 0, Lane::Backlog, 5000).lines().count(), 450);
+
     drop(spool);
     verify(dir.path());
 }
@@ -119,11 +122,14 @@ fn a_replay_with_a_pattern_copies_the_matching_lines() {
     append_now(&mut spool, "web.a 1 1\ndb.a 1 1\nweb.b;dc=eu 1 1\n");
     append_now(&mut spool, "db.b 1 1\n");
     deliver(&mut spool, 0, Lane::Backlog, 0);
-    let replayed = replay(&mut spool, (0, 0), Some("web.**"));
-    assert_eq!((replayed[0].batches, replayed[0].lines), (1, 2));
+
+    let summaries = replay(&mut spool, 0..=0, Some("web.**"));
+    assert_eq!((summaries[0].batches, summaries[0].lines), (1, 2));
     assert_eq!(counts(&spool, 0), [4, 2, 4]);
+
     assert_eq!(deliver(&mut spool, 0, Lane::Backlog, 0), "web.a 1 1\nweb.b;dc=eu 1 1\n");
-    assert_eq!(replay(&mut spool, (0, 0), Some("mail.**")), []);
+    assert_eq!(replay(&mut spool, 0..=0, Some("mail.**")), []);
+
     drop(spool);
     verify(dir.path());
 }
@@ -135,12 +141,15 @@ fn a_batch_that_another_link_needs_keeps_its_number_there() {
     let mut spool = Spool::open(holding(two_links(dir.path())), Wall(0)).unwrap();
     append_many(&mut spool, 0..3, 0);
     deliver(&mut spool, 0, Lane::Backlog, 0);
-    assert_eq!(replay(&mut spool, (0, 0), None)[0].lines, 3);
+
+    assert_eq!(replay(&mut spool, 0..=0, None)[0].lines, 3);
     assert_eq!((counts(&spool, 0), counts(&spool, 1)), ([0, 3, 3], [0, 3, 0]));
+
     let other = spool.lease(LinkIndex(1), Lane::Backlog, usize::MAX).unwrap().remove(0);
     assert_eq!(other.batch.label.unwrap().epoch, spool.records.epoch);
     assert_eq!(deliver(&mut spool, 0, Lane::Backlog, 0), "m0 1 1\nm1 1 1\nm2 1 1\n");
     assert_eq!(spool.report().unwrap().accepted.lines, 3, "a replay brings nothing new into the node");
+
     drop(spool);
     verify(dir.path());
 }
@@ -156,16 +165,11 @@ fn replayed_batches_do_not_expire() {
     deliver(&mut spool, 1, Lane::Backlog, 0);
     append_many(&mut spool, 3..5, 0);
     deliver(&mut spool, 0, Lane::Backlog, 0);
-    let action = ChangeAction::Replay {
-        confirmed_ms: Wall(0)..=Wall(0),
-        pattern: None,
-        only_once: false,
-        until_now: false,
-    };
-    let all = Change { selection: Selection::default(), action, is_dry_run: false };
-    let mut progress = spool.begin_change(all).unwrap();
+
+    let mut progress = spool.begin_change(replay_command(Wall(0)..=Wall(0), None)).unwrap();
     while spool.change_slice(&mut progress, Wall(HOUR_MS)).unwrap() {}
     spool.drop_expired(at(2 * HOUR_MS)).unwrap();
+
     assert_eq!(counts(&spool, 0), [0, 5, 5]);
 }
 
@@ -178,10 +182,12 @@ fn a_renamed_link_still_holds_its_batches() {
     append_many(&mut spool, 0..3, 0);
     deliver(&mut spool, 0, Lane::Backlog, 0);
     drop(spool);
+
     config.links[0].name = "graphite-2".to_owned();
     let mut spool = Spool::open(config, Wall(0)).unwrap();
     spool.tick(at(1000), || false).unwrap();
-    assert_eq!(replay(&mut spool, (0, 0), None)[0].lines, 3);
+
+    assert_eq!(replay(&mut spool, 0..=0, None)[0].lines, 3);
     assert_eq!(deliver(&mut spool, 0, Lane::Backlog, 0).lines().count(), 3);
 }
 
@@ -192,31 +198,34 @@ fn a_new_link_without_hold_keeps_what_it_takes_over_for_the_old_time() {
     append_many(&mut spool, 0..3, 0);
     deliver(&mut spool, 0, Lane::Backlog, 0);
     drop(spool);
+
     let mut config = config(dir.path());
     config.links[0].name = "graphite-2".to_owned();
-    for (now_ms, held) in [(1000, 3), (HOUR_MS, 3), (HOUR_MS + 1, 0)] {
+    for (now_ms, held_lines) in [(1000, 3), (HOUR_MS, 3), (HOUR_MS + 1, 0)] {
         let mut spool = Spool::open(config.clone(), Wall(now_ms)).unwrap();
         spool.tick(at(now_ms), || false).unwrap();
-        assert_eq!(counts(&spool, 0), [held, 0, 3], "at {now_ms} ms");
+        assert_eq!(counts(&spool, 0), [held_lines, 0, 3], "at {now_ms} ms");
     }
 }
 
 #[test]
 fn a_link_that_the_topology_gets_back_still_holds_its_batches() {
     let dir = tempfile::tempdir().unwrap();
-    let with_both = holding(two_links(dir.path()));
-    let mut spool = Spool::open(with_both.clone(), Wall(0)).unwrap();
+    let both_links = holding(two_links(dir.path()));
+    let mut spool = Spool::open(both_links.clone(), Wall(0)).unwrap();
     append_many(&mut spool, 0..3, 0);
     deliver(&mut spool, 0, Lane::Backlog, 0);
     drop(spool);
-    let mut with_one = with_both.clone();
-    with_one.links.remove(0);
-    with_one.link_sets = vec![LinkSet { queue: 0, links: vec![LINK] }];
-    let mut spool = Spool::open(with_one, Wall(0)).unwrap();
+
+    let mut one_link = both_links.clone();
+    one_link.links.remove(0);
+    one_link.link_sets = vec![LinkSet { queue: 0, links: vec![LINK] }];
+    let mut spool = Spool::open(one_link, Wall(0)).unwrap();
     spool.tick(at(1000), || false).unwrap();
     drop(spool);
+
     assert!(!Inspection::open(dir.path()).unwrap().held().unwrap()[0].is_declared);
-    assert_eq!(counts(&Spool::open(with_both, Wall(0)).unwrap(), 0), [3, 0, 3]);
+    assert_eq!(counts(&Spool::open(both_links, Wall(0)).unwrap(), 0), [3, 0, 3]);
 }
 
 #[test]
@@ -228,8 +237,10 @@ fn replayed_batches_go_in_the_backlog_lane() {
     append_many(&mut spool, 0..6, 0);
     deliver(&mut spool, 0, Lane::Fresh, 0);
     spool.links[0].leases.grow_old(BatchId(3));
-    replay(&mut spool, (0, 0), None);
+
+    replay(&mut spool, 0..=0, None);
     append_many(&mut spool, 6..7, 0);
+
     assert_eq!(deliver(&mut spool, 0, Lane::Fresh, 0), "m6 1 1\n");
     assert_eq!(deliver(&mut spool, 0, Lane::Backlog, 0).lines().count(), 6);
 }
@@ -243,25 +254,27 @@ fn held_batches_are_deleted_by_age_and_by_size() {
         append_now(&mut spool, &noise(1));
         deliver(&mut spool, 0, Lane::Backlog, at_ms);
     }
-    let held = |spool: &mut Spool, now_ms| {
+
+    let held_after_maintenance = |spool: &mut Spool, now_ms| {
         maintain(spool, at(now_ms));
         spool.report().unwrap().links[0].held
     };
+
     spool.measure();
-    assert_eq!(held(&mut spool, HOUR_MS).batches, 3);
-    let two = held(&mut spool, HOUR_MS + 1);
-    assert_eq!(two.batches, 2);
+    assert_eq!(held_after_maintenance(&mut spool, HOUR_MS).batches, 3);
+    let two_batches = held_after_maintenance(&mut spool, HOUR_MS + 1);
+    assert_eq!(two_batches.batches, 2);
     drop(spool);
 
-    let one = u64::try_from(two.bytes / 2).unwrap();
-    config.links[0].hold = Some(Hold { time: Duration::from_secs(3600), max_size_bytes: Some(one) });
+    let batch_bytes = u64::try_from(two_batches.bytes / 2).unwrap();
+    config.links[0].hold = Some(Hold { time: Duration::from_secs(3600), max_size_bytes: Some(batch_bytes) });
     let mut spool = Spool::open(config.clone(), Wall(0)).unwrap();
-    assert_eq!(held(&mut spool, HOUR_MS).batches, 1);
+    assert_eq!(held_after_maintenance(&mut spool, HOUR_MS).batches, 1);
     drop(spool);
 
     config.links[0].hold = None;
     let mut spool = Spool::open(config, Wall(0)).unwrap();
-    assert_eq!(held(&mut spool, HOUR_MS).batches, 0, "without `hold`, all go");
+    assert_eq!(held_after_maintenance(&mut spool, HOUR_MS).batches, 0, "without `hold`, all go");
     assert_eq!(tables::batches::last(&spool.db).unwrap(), BatchId::NONE);
 }
 
@@ -271,8 +284,9 @@ fn held_batches_are_deleted_by_age_and_by_size() {
 async fn held_batches_never_fill_the_spool() {
     for when_full in [WhenFull::Refuse, WhenFull::DropOldest] {
         let dir = tempfile::tempdir().unwrap();
-        let small = SpoolConfig { max_size_bytes: Some(4 << 20), when_full, ..config(dir.path()) };
-        with_spool_thread(Spool::open(holding(small), Wall(0)).unwrap(), async |handle| {
+        let config = SpoolConfig { max_size_bytes: Some(4 << 20), when_full, ..config(dir.path()) };
+
+        with_spool_thread(Spool::open(holding(config), Wall(0)).unwrap(), async |handle| {
             let mut source = SpoolSource::new(handle.clone(), LINK, Lane::Backlog);
             for number in 0..1500 {
                 append(&handle, &noise(number)).await;
@@ -280,6 +294,7 @@ async fn held_batches_never_fill_the_spool() {
                 handle.end_lease(LINK, lease.end(), Verdict::Delivered).unwrap();
                 assert!(!handle.full().all(), "after {number} batches");
             }
+
             let report = handle.inspect(|spool| spool.report().unwrap()).await.unwrap();
             assert!(report.links[0].held.batches > 100, "{:?}", report.links[0].held);
             assert!(report.used_bytes < 4 << 20, "{} bytes", report.used_bytes);
@@ -293,17 +308,19 @@ async fn held_batches_never_fill_the_spool() {
 #[test]
 fn a_backlog_displaces_held_batches() {
     let dir = tempfile::tempdir().unwrap();
-    let small = SpoolConfig {
+    let config = SpoolConfig {
         max_size_bytes: Some(4 << 20),
         when_full: WhenFull::DropOldest,
         ..two_links(dir.path())
     };
-    let mut spool = Spool::open(holding(small), Wall(0)).unwrap();
+    let mut spool = Spool::open(holding(config), Wall(0)).unwrap();
+
     // The second link is down, so it needs every batch that the first one holds.
     for number in 0.. {
         let sealed = raw(&noise(number)).seal(0);
         ingest(&mut spool, &sealed);
         deliver(&mut spool, 0, Lane::Backlog, 0);
+
         let report = spool.report().unwrap();
         assert!(report.used_bytes < 4 << 20, "{} bytes", report.used_bytes);
         if report.links[1].dropped_lines() > 0 {
@@ -311,6 +328,7 @@ fn a_backlog_displaces_held_batches() {
             break;
         }
     }
+
     drop(spool);
     verify(dir.path());
 }
@@ -322,9 +340,11 @@ fn a_full_disk_gets_the_space_of_held_batches() {
     append_many(&mut spool, 0..5, 0);
     deliver(&mut spool, 0, Lane::Backlog, 0);
     append_many(&mut spool, 5..7, 0);
+
     spool.measure();
     maintain(&mut spool, at(0));
     assert_eq!(counts(&spool, 0), [5, 2, 5]);
+
     spool.budget.is_disk_full = true;
     work(&mut spool);
     assert_eq!(counts(&spool, 0), [0, 2, 5]);
@@ -340,9 +360,11 @@ fn a_salvage_leaves_held_batches_behind() {
     deliver(&mut spool, 1, Lane::Backlog, 0);
     append_many(&mut spool, 10..15, 0);
     deliver(&mut spool, 0, Lane::Backlog, 0);
+
     replace(&mut spool);
     assert_eq!((counts(&spool, 0), counts(&spool, 1)), ([0, 0, 15], [0, 5, 10]));
     assert_eq!(spool.losses(Wall(0)).unwrap(), []);
+
     drop(spool);
     verify(dir.path());
 }
@@ -354,11 +376,14 @@ fn a_move_to_a_link_that_holds_the_batches_sends_them_again() {
     let mut spool = Spool::open(holding(two_links(dir.path())), Wall(0)).unwrap();
     append_many(&mut spool, 0..3, 0);
     deliver(&mut spool, 0, Lane::Backlog, 0);
+
     let action = ChangeAction::MoveTo("eu".to_owned());
     change(&mut spool, super::change::all_of("archive", action));
     assert_eq!((counts(&spool, 0), counts(&spool, 1)), ([0, 3, 3], [0, 0, 0]));
+
     assert_eq!(deliver(&mut spool, 0, Lane::Backlog, 0).lines().count(), 3);
     assert_eq!(counts(&spool, 0), [3, 0, 6]);
+
     drop(spool);
     verify(dir.path());
 }
@@ -367,18 +392,12 @@ fn a_move_to_a_link_that_holds_the_batches_sends_them_again() {
 #[test]
 fn a_full_spool_rejects_a_replay() {
     let dir = tempfile::tempdir().unwrap();
-    let small = SpoolConfig { max_size_bytes: Some(4 << 20), ..config(dir.path()) };
-    let mut spool = Spool::open(holding(small), Wall(0)).unwrap();
+    let config = SpoolConfig { max_size_bytes: Some(4 << 20), ..config(dir.path()) };
+    let mut spool = Spool::open(holding(config), Wall(0)).unwrap();
     append_many(&mut spool, 0..3, 0);
     deliver(&mut spool, 0, Lane::Backlog, 1000);
-    let action = ChangeAction::Replay {
-        confirmed_ms: Wall(0)..=Wall(1000),
-        pattern: None,
-        only_once: false,
-        until_now: false,
-    };
-    let all = Change { selection: Selection::default(), action, is_dry_run: false };
-    let mut progress = spool.begin_change(all).unwrap();
+    let mut progress = spool.begin_change(replay_command(Wall(0)..=Wall(1000), None)).unwrap();
+
     for number in 0.. {
         append_now(&mut spool, &noise(number));
         spool.measure();
@@ -386,6 +405,7 @@ fn a_full_spool_rejects_a_replay() {
             break;
         }
     }
+
     while spool.change_slice(&mut progress, Wall(0)).unwrap() {}
     assert!(matches!(progress.into_touched(), Err(ChangeError::NoRoom { lines: 0 })));
     assert_eq!(counts(&spool, 0)[0], 3, "they are still held");
@@ -397,6 +417,7 @@ fn a_command_does_not_take_a_spool_for_full_that_outgrows_its_reserve() {
     let spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
     spool.db.execute("INSERT INTO body VALUES (1, zeroblob(1024 * 1024))", []).unwrap();
     drop(spool);
+
     std::fs::write(dir.path().join("spool.reserve"), "small").unwrap();
     assert!(Inspection::open(dir.path()).unwrap().config().unwrap().max_size_bytes > Some(1 << 20));
 }
@@ -410,6 +431,7 @@ fn replay_until_now(spool: &mut Spool, from_ms: i64, pattern: &str, only_once: b
         only_once,
         until_now: true,
     };
+
     change(spool, Change { selection: Selection::default(), action, is_dry_run: false });
     deliver(spool, 0, Lane::Backlog, HOUR_MS)
 }
@@ -420,6 +442,7 @@ fn a_replay_with_a_pattern_sends_each_line_once() {
     let mut spool = Spool::open(holding(config(dir.path())), Wall(0)).unwrap();
     append_now(&mut spool, "web.a 1 1\ndb.a 1 1\n");
     deliver(&mut spool, 0, Lane::Backlog, 0);
+
     assert_eq!(replay_until_now(&mut spool, 0, "web.*", true), "web.a 1 1\n");
     assert_eq!(replay_until_now(&mut spool, 0, "db.*", true), "db.a 1 1\n");
     assert_eq!(replay_until_now(&mut spool, 0, "web.*", true), "");
@@ -433,12 +456,13 @@ fn a_replay_finds_the_confirmations_of_a_clock_that_was_ahead() {
     let mut spool = Spool::open(holding(config(dir.path())), Wall(0)).unwrap();
     append_now(&mut spool, "a 1 1\n");
     deliver(&mut spool, 0, Lane::Backlog, 3 * HOUR_MS);
+
     assert_eq!(replay_until_now(&mut spool, 0, "a", true), "a 1 1\n");
 }
 
-/// A clock that reads `now_ms` after running for `passed_seconds`.
-fn stepped(passed_seconds: i64, now_ms: i64) -> Reading {
-    Reading { wall: Wall(now_ms), stepped: Offset(now_ms - passed_seconds * 1000) }
+/// A clock that reads `now_ms` after running for `elapsed_seconds`.
+fn stepped(elapsed_seconds: i64, now_ms: i64) -> Reading {
+    Reading { wall: Wall(now_ms), stepped: Offset(now_ms - elapsed_seconds * 1000) }
 }
 
 #[test]
@@ -447,9 +471,10 @@ fn a_jump_of_the_clock_does_not_shorten_a_hold() {
     let mut spool = Spool::open(holding(config(dir.path())), Wall(0)).unwrap();
     append_now(&mut spool, "a 1 1\n");
     deliver(&mut spool, 0, Lane::Backlog, 0);
-    for (passed_seconds, now_ms, held) in [(0, 0, 1), (1, 5 * HOUR_MS, 1), (3601, 6 * HOUR_MS, 0)] {
-        spool.tick(stepped(passed_seconds, now_ms), || false).unwrap();
-        assert_eq!(counts(&spool, 0)[0], held, "at {now_ms} ms");
+
+    for (elapsed_seconds, now_ms, held_lines) in [(0, 0, 1), (1, 5 * HOUR_MS, 1), (3601, 6 * HOUR_MS, 0)] {
+        spool.tick(stepped(elapsed_seconds, now_ms), || false).unwrap();
+        assert_eq!(counts(&spool, 0)[0], held_lines, "at {now_ms} ms");
     }
 }
 
@@ -461,11 +486,13 @@ fn a_reload_does_not_forget_a_jump_of_the_clock() {
         let mut spool = Spool::open(holding(config(dir.path())), Wall(0)).unwrap();
         append_now(&mut spool, "a 1 1\n");
         deliver(&mut spool, 0, Lane::Backlog, 0);
-        [0, before_ms].into_iter().for_each(|now_ms| spool.tick(stepped(0, now_ms), || false).unwrap());
-        for (passed_seconds, now_ms, held) in [(0, 5 * HOUR_MS, 1), (3600, 6 * HOUR_MS, 0)] {
+        spool.tick(stepped(0, 0), || false).unwrap();
+        spool.tick(stepped(0, before_ms), || false).unwrap();
+
+        for (elapsed_seconds, now_ms, held_lines) in [(0, 5 * HOUR_MS, 1), (3600, 6 * HOUR_MS, 0)] {
             spool.reconfigure(holding(config(dir.path())), &[]).unwrap();
-            spool.tick(stepped(passed_seconds, now_ms), || false).unwrap();
-            assert_eq!(counts(&spool, 0)[0], held, "at {now_ms} ms");
+            spool.tick(stepped(elapsed_seconds, now_ms), || false).unwrap();
+            assert_eq!(counts(&spool, 0)[0], held_lines, "at {now_ms} ms");
         }
     }
 }
@@ -473,7 +500,7 @@ fn a_reload_does_not_forget_a_jump_of_the_clock() {
 /// The clock was five hours behind at the confirmation.
 #[test]
 fn young_metrics_stay_held_when_the_clock_is_corrected_between_two_starts() {
-    for (timestamp_hours, now_hours, held) in [(5, 5, 1), (5, 6, 0), (9999, 5, 0)] {
+    for (timestamp_hours, now_hours, held_lines) in [(5, 5, 1), (5, 6, 0), (9999, 5, 0)] {
         let dir = tempfile::tempdir().unwrap();
         let mut spool = Spool::open(holding(config(dir.path())), Wall(0)).unwrap();
         let batch = RawBatch { timestamps: (0, timestamp_hours * 3600), ..raw("a 1 1\n") };
@@ -481,9 +508,10 @@ fn young_metrics_stay_held_when_the_clock_is_corrected_between_two_starts() {
         spool.transact(|transaction| transaction.append(&sealed)).unwrap();
         deliver(&mut spool, 0, Lane::Backlog, 0);
         drop(spool);
+
         let mut spool = Spool::open(holding(config(dir.path())), Wall(now_hours * HOUR_MS)).unwrap();
         spool.tick(at(now_hours * HOUR_MS), || false).unwrap();
-        assert_eq!(counts(&spool, 0)[0], held, "timestamp in hour {timestamp_hours}, now {now_hours}");
+        assert_eq!(counts(&spool, 0)[0], held_lines, "timestamp in hour {timestamp_hours}, now {now_hours}");
     }
 }
 
@@ -491,14 +519,18 @@ fn young_metrics_stay_held_when_the_clock_is_corrected_between_two_starts() {
 #[test]
 fn a_replay_in_a_stopped_spool_leaves_a_removed_link_alone() {
     let dir = tempfile::tempdir().unwrap();
-    let mut both = holding(two_links(dir.path()));
-    both.links[1].hold = both.links[0].hold;
-    let mut spool = Spool::open(both, Wall(0)).unwrap();
+    let mut both_links = holding(two_links(dir.path()));
+    both_links.links[1].hold = both_links.links[0].hold;
+    let mut spool = Spool::open(both_links, Wall(0)).unwrap();
     append_many(&mut spool, 0..3, 0);
-    (0..2).for_each(|link| drop(deliver(&mut spool, link, Lane::Backlog, 0)));
+    for link in 0..2 {
+        deliver(&mut spool, link, Lane::Backlog, 0);
+    }
     drop(spool);
+
     drop(Spool::open(holding(config(dir.path())), Wall(0)).unwrap());
     let mut spool = Spool::open(Inspection::open(dir.path()).unwrap().config().unwrap(), Wall(0)).unwrap();
-    assert_eq!(replay(&mut spool, (0, 0), None).len(), 1);
+
+    assert_eq!(replay(&mut spool, 0..=0, None).len(), 1);
     assert_eq!((counts(&spool, 0), counts(&spool, 1)), ([0, 3, 3], [3, 0, 3]));
 }

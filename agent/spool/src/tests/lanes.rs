@@ -1,6 +1,6 @@
 //! A link with two lanes: fresh batches go ahead of the backlog, and none is lost between the lanes.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 
 use forwarder::Lease;
@@ -9,10 +9,9 @@ use tokio::time::timeout;
 
 use super::change::{all_of, append_many, change};
 use super::faults::{append_now, two_links};
-use super::hold::holding;
+use super::hold::{holding, replay_command};
 use super::peer_batches::peer_batch;
 use super::*;
-use crate::leases::key_of;
 
 pub(super) fn with_lanes(dir: &Path) -> SpoolConfig {
     let mut config = config(dir);
@@ -24,20 +23,20 @@ fn line(number: usize) -> String {
     format!("m{number} 1 1\n")
 }
 
-/// Leases from one lane, and returns the lines with their leases.
-fn lease(spool: &mut Spool, lane: Lane, bytes_max: usize) -> Vec<(LeasedBatch, String)> {
-    let with_lines = |leased: LeasedBatch| {
-        let mut lines = Vec::new();
-        leased.batch.append_lines(&mut lines).unwrap();
-        (leased, String::from_utf8(lines).unwrap())
-    };
-    spool.lease(LINK, lane, bytes_max).unwrap().into_iter().map(with_lines).collect()
+fn split_lines(text: &str) -> impl Iterator<Item = String> {
+    text.split_inclusive('\n').map(str::to_owned)
+}
+
+fn lease(spool: &mut Spool, lane: Lane, max_bytes: usize) -> Vec<LeasedBatch> {
+    spool.lease(LINK, lane, max_bytes).unwrap()
 }
 
 fn lines(spool: &mut Spool, lane: Lane) -> String {
     let mut lines = String::new();
     while spool.links[0].leases.has_waiting(lane) {
-        lease(spool, lane, usize::MAX).into_iter().for_each(|(_, more)| lines += &more);
+        for lease in lease(spool, lane, usize::MAX) {
+            lines += &batch_text(&lease.batch);
+        }
     }
     lines
 }
@@ -48,9 +47,13 @@ fn a_batch_is_backlog_after_a_restart_and_once_it_is_old() {
     let mut spool = Spool::open(with_lanes(dir.path()), Wall(0)).unwrap();
     append_now(&mut spool, &line(1));
     drop(spool);
+
     let mut spool = Spool::open(with_lanes(dir.path()), Wall(0)).unwrap();
-    (2..=5).for_each(|number| append_now(&mut spool, &line(number)));
+    for number in 2..=5 {
+        append_now(&mut spool, &line(number));
+    }
     spool.links[0].leases.grow_old(BatchId(3));
+
     assert_eq!(lines(&mut spool, Lane::Fresh), line(4) + &line(5));
     assert_eq!(lines(&mut spool, Lane::Backlog), line(1) + &line(2) + &line(3));
 }
@@ -59,11 +62,13 @@ fn a_batch_is_backlog_after_a_restart_and_once_it_is_old() {
 async fn after_a_short_outage_only_the_last_seconds_are_fresh() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = Spool::open(with_lanes(dir.path()), Wall(0)).unwrap();
+
     for second in 0..20 {
         append_many(&mut spool, second..second + 1, 0);
         tokio::time::advance(Duration::from_secs(1)).await;
         spool.tick(at(0), || false).unwrap();
     }
+
     assert_eq!(spool.report().unwrap().links[0].fresh_oldest_ms, Some(Wall(0)), "the gauge shows the outage");
     assert_eq!(lines(&mut spool, Lane::Fresh), line(18) + &line(19));
     assert_eq!(lines(&mut spool, Lane::Backlog), (0..18).map(line).collect::<String>());
@@ -75,6 +80,7 @@ fn in_strict_order_nothing_waits_in_the_fresh_lane() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
     append_now(&mut spool, &line(1));
+
     assert!(!spool.can_lease(LINK, Lane::Fresh));
     assert!(spool.can_lease(LINK, Lane::Backlog));
 }
@@ -89,13 +95,15 @@ async fn in_strict_order_a_batch_that_came_back_goes_first() {
             append(&handle, &line(1).repeat(7000)).await;
         }
         let mut source = SpoolSource::new(handle.clone(), LINK, Lane::Backlog);
-        let first = [source.lease().await.unwrap(), source.lease().await.unwrap()];
-        let keys = first.each_ref().map(Lease::key);
-        let [one, two] = first;
-        drop(two);
-        source.back_off(one);
-        let again = [source.lease().await.unwrap(), source.lease().await.unwrap()];
-        assert_eq!(again.each_ref().map(Lease::key), keys);
+        let first = source.lease().await.unwrap();
+        let second = source.lease().await.unwrap();
+        let keys = [first.key(), second.key()];
+
+        drop(second);
+        source.back_off(first);
+
+        let new_leases = [source.lease().await.unwrap(), source.lease().await.unwrap()];
+        assert_eq!(new_leases.each_ref().map(Lease::key), keys);
     })
     .await;
 }
@@ -110,6 +118,7 @@ async fn a_link_that_is_resumed_sends_its_batches_in_backoff_at_once() {
         let lease = source.lease().await.unwrap();
         source.back_off(lease);
         assert_eq!(handle.leases(LINK).resting().len(), 1);
+
         let mut source = SpoolSource::new(handle.clone(), LINK, Lane::Backlog);
         assert_eq!(handle.leases(LINK).resting(), []);
         source.lease().await.unwrap();
@@ -121,14 +130,16 @@ async fn a_link_that_is_resumed_sends_its_batches_in_backoff_at_once() {
 fn a_batch_stays_in_the_lane_in_which_another_node_sent_it() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = Spool::open(with_lanes(dir.path()), Wall(0)).unwrap();
+
     append_now(&mut spool, &line(1));
-    let late = PeerBatch { lane: Lane::Backlog, ..peer_batch("web", true) };
-    spool.transact(|transaction| transaction.take(&late)).unwrap();
+    let late_batch = PeerBatch { lane: Lane::Backlog, ..peer_batch("web", true) };
+    spool.transact(|transaction| transaction.take(&late_batch)).unwrap();
     append_now(&mut spool, &line(2));
+
     assert_eq!(lines(&mut spool, Lane::Fresh), line(1) + &line(2));
-    let leased = lease(&mut spool, Lane::Backlog, 1).remove(0);
-    assert_eq!(leased.1, "a 1 1\n");
-    assert_eq!(leased.0.batch.label.map(|label| label.lane), Some(Lane::Backlog));
+    let lease = lease(&mut spool, Lane::Backlog, 1).remove(0);
+    assert_eq!(batch_text(&lease.batch), "a 1 1\n");
+    assert_eq!(lease.batch.label.map(|origin| origin.lane), Some(Lane::Backlog));
 }
 
 #[test]
@@ -136,14 +147,18 @@ fn the_report_knows_how_old_the_oldest_fresh_batch_is() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = Spool::open(with_lanes(dir.path()), Wall(0)).unwrap();
     let has_fresh = |spool: &Spool| spool.report().unwrap().links[0].fresh_oldest_ms.is_some();
-    let late = PeerBatch { lane: Lane::Backlog, ..peer_batch("web", true) };
-    spool.transact(|transaction| transaction.take(&late)).unwrap();
+
+    let late_batch = PeerBatch { lane: Lane::Backlog, ..peer_batch("web", true) };
+    spool.transact(|transaction| transaction.take(&late_batch)).unwrap();
     assert!(!has_fresh(&spool), "only a backlog of another node waits");
+
     lease(&mut spool, Lane::Backlog, 1);
     assert!(!has_fresh(&spool), "it is in flight");
+
     append_now(&mut spool, &line(2));
     lease(&mut spool, Lane::Fresh, 1);
     assert!(has_fresh(&spool), "a batch in flight has not arrived yet");
+
     spool.links[0].leases.grow_old(BatchId(2));
     assert!(!has_fresh(&spool));
 }
@@ -154,10 +169,12 @@ async fn a_backlog_that_was_read_ahead_is_still_a_backlog() {
     let dir = tempfile::tempdir().unwrap();
     append_now(&mut Spool::open(with_lanes(dir.path()), Wall(0)).unwrap(), &line(1));
     let spool = Spool::open(with_lanes(dir.path()), Wall(0)).unwrap();
+
     with_spool_thread(spool, async |handle| {
         assert!(handle.has_backlog(LINK));
         let lease = SpoolSource::new(handle.clone(), LINK, Lane::Backlog).lease().await.unwrap();
         assert!(handle.has_backlog(LINK));
+
         handle.end_lease(LINK, lease.end(), Verdict::Delivered).unwrap();
         append(&handle, &line(2)).await;
         let _fresh = SpoolSource::new(handle.clone(), LINK, Lane::Fresh).lease().await.unwrap();
@@ -172,14 +189,17 @@ async fn the_connection_for_fresh_batches_carries_a_backlog_that_has_none() {
     let dir = tempfile::tempdir().unwrap();
     append_now(&mut Spool::open(with_lanes(dir.path()), Wall(0)).unwrap(), &line(1));
     let spool = Spool::open(with_lanes(dir.path()), Wall(0)).unwrap();
+
     with_spool_thread(spool, async |handle| {
         let mut source = SpoolSource::new(handle.clone(), LINK, Lane::Fresh);
         assert!(timeout(Duration::from_millis(10), source.lease()).await.is_err(), "nothing is fresh");
+
         handle.strand_backlog(LINK, true);
         let old = source.lease().await.unwrap();
         append(&handle, &line(2)).await;
         let fresh = source.lease().await.unwrap();
-        let lane = |lease: &Lease| lease.batch().label.as_ref().map(|label| label.lane);
+
+        let lane = |lease: &Lease| lease.batch().label.as_ref().map(|origin| origin.lane);
         assert_eq!((lane(&old), lane(&fresh)), (Some(Lane::Backlog), Some(Lane::Fresh)));
     })
     .await;
@@ -193,12 +213,14 @@ fn a_late_batch_that_was_released_survives_a_move_of_others() {
     config.links[0].fresh_first = true;
     config.link_sets[0].links = vec![LINK];
     let mut spool = Spool::open(config, Wall(0)).unwrap();
-    let late = PeerBatch { lane: Lane::Backlog, ..peer_batch("web", true) };
-    spool.transact(|transaction| transaction.take(&late)).unwrap();
-    let leased = lease(&mut spool, Lane::Backlog, 1).remove(0);
-    spool.links[0].leases.release(key_of(leased.0.first));
+
+    let late_batch = PeerBatch { lane: Lane::Backlog, ..peer_batch("web", true) };
+    spool.transact(|transaction| transaction.take(&late_batch)).unwrap();
+    let lease = lease(&mut spool, Lane::Backlog, 1).remove(0);
+    spool.links[0].leases.release(key_of(lease.first));
     append_now(&mut spool, &line(1));
     assert_eq!(lines(&mut spool, Lane::Fresh), line(1));
+
     let sealed = raw(&line(2)).seal(1);
     spool.transact(|transaction| transaction.append(&sealed)).unwrap();
     change(&mut spool, all_of("archive", ChangeAction::MoveTo("eu".to_owned())));
@@ -214,13 +236,19 @@ fn a_link_does_not_wait_for_late_batches_of_another_link() {
     config.links[1].fresh_first = true;
     config.link_sets[0].links = vec![LINK];
     let mut spool = Spool::open(config, Wall(0)).unwrap();
-    let late = PeerBatch { lane: Lane::Backlog, ..peer_batch("web", true) };
-    spool.transact(|transaction| transaction.take(&late)).unwrap();
+
+    let late_batch = PeerBatch { lane: Lane::Backlog, ..peer_batch("web", true) };
+    spool.transact(|transaction| transaction.take(&late_batch)).unwrap();
     assert!(!spool.links[1].leases.has_waiting(Lane::Backlog));
-    let mut later = PeerBatch { lane: Lane::Backlog, ..peer_batch("web", true) };
-    later.number.seq += 1;
+
+    let mut second_late_batch = PeerBatch { lane: Lane::Backlog, ..peer_batch("web", true) };
+    second_late_batch.number.seq += 1;
     let sealed = raw(&line(1)).seal(1);
-    spool.transact(|transaction| transaction.take(&later).and_then(|_| transaction.append(&sealed))).unwrap();
+    let result = spool.transact(|transaction| {
+        transaction.take(&second_late_batch)?;
+        transaction.append(&sealed)
+    });
+    result.unwrap();
     assert!(spool.lease(LinkIndex(1), Lane::Backlog, usize::MAX).unwrap().is_empty());
     assert!(!spool.links[1].leases.has_waiting(Lane::Backlog));
 }
@@ -267,110 +295,163 @@ fn operation() -> impl Strategy<Value = Operation> {
     ]
 }
 
+/// A spool, and the expected state of each of its lines. Every batch is one unique line.
+struct LaneModel {
+    spool: Spool,
+    config: SpoolConfig,
+    next_number: usize,
+    queued_lines: BTreeSet<String>,
+    held_lines: BTreeSet<String>,
+    set_aside_lines: BTreeSet<String>,
+    other_link_lines: BTreeSet<String>,
+    in_flight: Vec<LeasedBatch>,
+}
+
+impl LaneModel {
+    fn new(dir: &Path) -> Self {
+        let mut config = holding(two_links(dir));
+        config.links[0].fresh_first = true;
+        config.link_sets[0].links = vec![LINK];
+
+        Self {
+            spool: Spool::open(config.clone(), Wall(0)).unwrap(),
+            config,
+            next_number: 0,
+            queued_lines: BTreeSet::new(),
+            held_lines: BTreeSet::new(),
+            set_aside_lines: BTreeSet::new(),
+            other_link_lines: BTreeSet::new(),
+            in_flight: Vec::new(),
+        }
+    }
+
+    /// Takes `self` by value, because the spool must be dropped before it can be reopened.
+    fn apply_operation(mut self, operation: Operation) -> Self {
+        match operation {
+            Operation::Append => {
+                append_now(&mut self.spool, &line(self.next_number));
+                self.queued_lines.insert(line(self.next_number));
+                self.next_number += 1;
+            }
+            Operation::Late => self.append_late_batch(),
+            Operation::AppendElsewhere => {
+                append_many(&mut self.spool, self.next_number..self.next_number + 1, 1);
+                self.other_link_lines.insert(line(self.next_number));
+                self.next_number += 1;
+            }
+
+            Operation::Lease(lane) => {
+                for lease in lease(&mut self.spool, lane, 20) {
+                    self.dequeue_lines(&batch_text(&lease.batch));
+                    self.in_flight.push(lease);
+                }
+            }
+            Operation::Confirm(nth)
+            | Operation::SetAside(nth)
+            | Operation::GiveBack(nth)
+            | Operation::BackOff(nth)
+                if nth >= self.in_flight.len() => {}
+            Operation::Confirm(nth) => {
+                let lease = self.in_flight.remove(nth);
+                finish_lease(&mut self.spool, LINK, lease.first, &Verdict::Delivered);
+                self.held_lines.extend(split_lines(&batch_text(&lease.batch)));
+            }
+            Operation::SetAside(nth) => {
+                let lease = self.in_flight.remove(nth);
+                finish_lease(&mut self.spool, LINK, lease.first, &Verdict::SetAside("loop".to_owned()));
+                self.set_aside_lines.extend(split_lines(&batch_text(&lease.batch)));
+            }
+            Operation::GiveBack(nth) => {
+                let lease = self.in_flight.remove(nth);
+                self.spool.links[0].leases.release(key_of(lease.first));
+                self.requeue_lines(&lease);
+            }
+            Operation::BackOff(nth) => {
+                let lease = self.in_flight.remove(nth);
+                self.spool.links[0].leases.back_off(key_of(lease.first));
+                self.spool.links[0].leases.wake_blameless();
+                self.requeue_lines(&lease);
+            }
+
+            Operation::Retry => {
+                change(&mut self.spool, all_of("eu", ChangeAction::Retry));
+                self.queued_lines.append(&mut self.set_aside_lines);
+            }
+            Operation::Move => {
+                change(&mut self.spool, all_of("archive", ChangeAction::MoveTo("eu".to_owned())));
+                self.queued_lines.append(&mut self.other_link_lines);
+            }
+            Operation::Replay => {
+                change(&mut self.spool, replay_command(Wall(0)..=Wall::MAX, None));
+                self.queued_lines.append(&mut self.held_lines);
+            }
+
+            Operation::GrowOld(fraction) => {
+                #[expect(clippy::cast_possible_truncation, reason = "a few rows")]
+                let row = (fraction * self.spool.records.next_id.0 as f64) as i64;
+                self.spool.links[0].leases.grow_old(BatchId(row));
+            }
+            Operation::Reopen => {
+                drop(self.spool);
+                self.spool = Spool::open(self.config.clone(), Wall(0)).unwrap();
+                for lease in std::mem::take(&mut self.in_flight) {
+                    self.requeue_lines(&lease);
+                }
+            }
+        }
+        self
+    }
+
+    fn append_late_batch(&mut self) {
+        let mut batch = peer_batch("web", true);
+        batch.number.seq = self.next_number as u64 + 1;
+        batch.lane = Lane::Backlog;
+        batch.kept = StoredAs::Whole(raw(&line(self.next_number)).seal(0));
+        self.spool.transact(|transaction| transaction.take(&batch)).unwrap();
+
+        self.queued_lines.insert(line(self.next_number));
+        self.next_number += 1;
+    }
+
+    fn dequeue_lines(&mut self, text: &str) {
+        for line in split_lines(text) {
+            let was_queued = self.queued_lines.remove(&line);
+            assert!(was_queued, "{line} was leased twice");
+        }
+    }
+
+    fn requeue_lines(&mut self, lease: &LeasedBatch) {
+        self.queued_lines.extend(split_lines(&batch_text(&lease.batch)));
+    }
+}
+
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(crate::cases::scaled(256)))]
 
     #[test]
-    fn every_batch_is_leased_once_and_comes_through(operations in prop::collection::vec(operation(), 1..80)) {
+    fn every_batch_is_leased_exactly_once(operations in prop::collection::vec(operation(), 1..80)) {
         let dir = tempfile::tempdir().unwrap();
-        let mut config = holding(two_links(dir.path()));
-        config.links[0].fresh_first = true;
-        config.link_sets[0].links = vec![LINK];
-        let mut spool = Spool::open(config.clone(), Wall(0)).unwrap();
-        let (mut next, mut waiting, mut held) = (0, BTreeSet::new(), BTreeSet::new());
-        let (mut aside, mut elsewhere) = (BTreeSet::new(), BTreeSet::new());
-        let mut out = Vec::<(BatchId, String)>::new();
+        let mut model = LaneModel::new(dir.path());
         for operation in operations {
-            match operation {
-                Operation::Append => {
-                    append_now(&mut spool, &line(next));
-                    waiting.insert(line(next));
-                    next += 1;
-                }
-                Operation::Late => {
-                    let sealed = raw(&line(next)).seal(0);
-                    let mut late = peer_batch("web", true);
-                    late.number.seq = next as u64 + 1;
-                    let late = PeerBatch { lane: Lane::Backlog, kept: StoredAs::Whole(sealed), ..late };
-                    spool.transact(|transaction| transaction.take(&late)).unwrap();
-                    waiting.insert(line(next));
-                    next += 1;
-                }
-                Operation::Lease(lane) => {
-                    for (leased, lines) in lease(&mut spool, lane, 20) {
-                        for line in lines.split_inclusive('\n') {
-                            prop_assert!(waiting.remove(line), "{line} was leased twice");
-                        }
-                        out.push((leased.first, lines));
-                    }
-                }
-                Operation::Confirm(nth) if nth < out.len() => {
-                    let (first, lines) = out.remove(nth);
-                    let rows = spool.links[0].leases.end(key_of(first)).unwrap();
-                    spool.transact(|transaction| transaction.settle(LINK, rows, &Verdict::Delivered)).unwrap();
-                    held.extend(lines.split_inclusive('\n').map(str::to_owned));
-                }
-                Operation::SetAside(nth) if nth < out.len() => {
-                    let (first, lines) = out.remove(nth);
-                    let rows = spool.links[0].leases.end(key_of(first)).unwrap();
-                    let verdict = Verdict::SetAside("loop".to_owned());
-                    spool.transact(|transaction| transaction.settle(LINK, rows, &verdict)).unwrap();
-                    aside.extend(lines.split_inclusive('\n').map(str::to_owned));
-                }
-                Operation::Retry => {
-                    change(&mut spool, all_of("eu", ChangeAction::Retry));
-                    waiting.append(&mut aside);
-                }
-                Operation::AppendElsewhere => {
-                    append_many(&mut spool, next..next + 1, 1);
-                    elsewhere.insert(line(next));
-                    next += 1;
-                }
-                Operation::Move => {
-                    change(&mut spool, all_of("archive", ChangeAction::MoveTo("eu".to_owned())));
-                    waiting.append(&mut elsewhere);
-                }
-                Operation::Replay => {
-                    let action = ChangeAction::Replay { confirmed_ms: Wall(0)..=Wall::MAX, pattern: None, only_once: false, until_now: false };
-                    let selection = Selection::default();
-                    change(&mut spool, Change { selection, action, is_dry_run: false });
-                    waiting.append(&mut held);
-                }
-                Operation::GiveBack(nth) if nth < out.len() => {
-                    let (first, lines) = out.remove(nth);
-                    spool.links[0].leases.release(key_of(first));
-                    waiting.extend(lines.split_inclusive('\n').map(str::to_owned));
-                }
-                Operation::BackOff(nth) if nth < out.len() => {
-                    let (first, lines) = out.remove(nth);
-                    spool.links[0].leases.back_off(key_of(first));
-                    spool.links[0].leases.wake_blameless();
-                    waiting.extend(lines.split_inclusive('\n').map(str::to_owned));
-                }
-                Operation::GrowOld(part) => {
-                    #[expect(clippy::cast_possible_truncation, reason = "a few rows")]
-                    let row = (part * spool.records.next_id.0 as f64) as i64;
-                    spool.links[0].leases.grow_old(BatchId(row));
-                }
-                Operation::Reopen => {
-                    drop(spool);
-                    spool = Spool::open(config.clone(), Wall(0)).unwrap();
-                    for (_, lines) in out.drain(..) {
-                        waiting.extend(lines.split_inclusive('\n').map(str::to_owned));
-                    }
-                }
-                _ => {}
-            }
+            model = model.apply_operation(operation);
         }
-        let resting = spool.links[0].leases.resting();
+
+        // After both lanes are drained, only the batches in retry backoff remain.
+        let backoff_ranges = model.spool.links[0].leases.resting();
         for lane in Lane::ALL {
-            for line in lines(&mut spool, lane).split_inclusive('\n') {
-                prop_assert!(waiting.remove(line), "{line} was leased twice");
-            }
+            let text = lines(&mut model.spool, lane);
+            model.dequeue_lines(&text);
         }
-        let resting: usize = resting.iter().flat_map(BatchId::each).count();
-        prop_assert_eq!(waiting.len(), resting, "{:?}", waiting);
+        let batches_in_backoff = backoff_ranges.iter().flat_map(BatchId::each).count();
+        prop_assert_eq!(model.queued_lines.len(), batches_in_backoff, "{:?}", model.queued_lines);
     }
+}
+
+/// A lease on the batch with this `number` among the batches of `site`.
+struct SiteLease {
+    key: forwarder::LeaseKey,
+    site: usize,
+    number: u64,
 }
 
 /// A link with per-site ordering. Each batch is one line that starts with `site number`.
@@ -390,6 +471,7 @@ impl BySite {
 
     fn append(&mut self, site: usize) {
         self.sent[site] += 1;
+
         let sealed = raw(&format!("{site} {} 1\n", self.sent[site])).seal(0);
         let number =
             Number { origin: "web".into(), epoch: Epoch([7; 16]), seq: 2 * self.sent.iter().sum::<u64>() };
@@ -403,16 +485,23 @@ impl BySite {
     }
 
     /// Leases the next batch as a source does.
-    fn lease(&mut self) -> Option<(forwarder::LeaseKey, (usize, u64))> {
+    fn lease(&mut self) -> Option<SiteLease> {
+        const MAX_READS: usize = 300;
+
         let leases = Arc::clone(&self.spool.links[0].leases);
-        let (key, batch) = (0..300).find_map(|_| {
+        for _ in 0..MAX_READS {
             self.spool.read_ahead(LINK, leases.lane_to_lease(Lane::Backlog), at(0)).unwrap();
-            leases.take_ready(Lane::Backlog)
-        })?;
-        let mut line = Vec::new();
-        batch.append_lines(&mut line).unwrap();
-        let fields = Vec::from_iter(str::from_utf8(&line).unwrap().split(' '));
-        Some((key, (fields[0].parse().unwrap(), fields[1].parse().unwrap())))
+            let Some((key, batch)) = leases.take_ready(Lane::Backlog) else { continue };
+
+            let line = batch_text(&batch);
+            let fields: Vec<_> = line.split(' ').collect();
+            return Some(SiteLease {
+                key,
+                site: fields[0].parse().unwrap(),
+                number: fields[1].parse().unwrap(),
+            });
+        }
+        None
     }
 
     fn confirm(&mut self, key: forwarder::LeaseKey) {
@@ -424,34 +513,71 @@ impl BySite {
 #[test]
 fn a_site_does_not_wait_for_the_backlog_of_another() {
     let mut link = BySite::new();
-    (0..50).for_each(|_| link.append(0));
-    assert_eq!(link.lease().unwrap().1, (0, 1));
-    [1, 0, 1].into_iter().for_each(|site| link.append(site));
-    assert_eq!([(); 3].map(|()| link.lease().unwrap().1), [(1, 1), (1, 2), (0, 2)]);
+    for _ in 0..50 {
+        link.append(0);
+    }
+    let first = link.lease().unwrap();
+    assert_eq!((first.site, first.number), (0, 1));
+
+    for site in [1, 0, 1] {
+        link.append(site);
+    }
+
+    for expected in [(1, 1), (1, 2), (0, 2)] {
+        let lease = link.lease().unwrap();
+        assert_eq!((lease.site, lease.number), expected);
+    }
 }
 
 #[test]
 fn each_site_keeps_its_order_while_others_pass_and_sessions_end() {
+    const RANDOM_STEPS: u32 = 300;
+    // Values of `choice` that select these operations.
+    const LEASE: u8 = 20;
+    const CONFIRM: u8 = 30;
+
     for seed in 0..10 {
-        let (mut link, mut random) = (BySite::new(), fastrand::Rng::with_seed(seed));
-        let (mut out, mut confirmed) = (std::collections::VecDeque::new(), [0; 3]);
-        for step in 0.. {
-            match if step < 300 { random.u8(..40) } else { 20 + 10 * u8::from(step % 2 == 0) } {
-                0 => out
-                    .drain(..)
-                    .for_each(|(key, _)| forwarder::LeaseOwner::release(&*link.spool.links[0].leases, key)),
-                1..16 => link.append(random.usize(..6).saturating_sub(3)),
-                16..29 => out.extend(link.lease()),
-                _ => {
-                    let Some((key, (site, number))) = out.pop_front() else {
-                        if step > 302 { break } else { continue }
-                    };
-                    confirmed[site] += 1;
-                    assert_eq!(number, confirmed[site], "site {site} with seed {seed}");
-                    link.confirm(key);
+        let mut link = BySite::new();
+        let mut random = fastrand::Rng::with_seed(seed);
+        let mut in_flight = VecDeque::<SiteLease>::new();
+        let mut confirmed_per_site = [0; 3];
+
+        for step in 0_u32.. {
+            // After the random steps, confirm and lease in turn until the link is drained.
+            let choice = if step < RANDOM_STEPS {
+                random.u8(..40)
+            } else if step.is_multiple_of(2) {
+                CONFIRM
+            } else {
+                LEASE
+            };
+
+            match choice {
+                // The session ends.
+                0 => {
+                    for lease in in_flight.drain(..) {
+                        LeaseOwner::release(&*link.spool.links[0].leases, lease.key);
+                    }
                 }
+                // Site 0 gets two thirds of the batches.
+                1..16 => link.append(random.usize(..6).saturating_sub(3)),
+                16..29 => {
+                    if let Some(lease) = link.lease() {
+                        in_flight.push_back(lease);
+                    }
+                }
+                _ => match in_flight.pop_front() {
+                    Some(SiteLease { key, site, number }) => {
+                        confirmed_per_site[site] += 1;
+                        assert_eq!(number, confirmed_per_site[site], "site {site} with seed {seed}");
+                        link.confirm(key);
+                    }
+                    None if step > RANDOM_STEPS + 2 => break,
+                    None => {}
+                },
             }
         }
-        assert_eq!(confirmed, link.sent, "seed {seed}");
+
+        assert_eq!(confirmed_per_site, link.sent, "seed {seed}");
     }
 }

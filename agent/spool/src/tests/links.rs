@@ -15,33 +15,37 @@ agents:
   a: {{ host: a.example.net, open: true, listen: {{ stomp: 0.0.0.0:61613 }} }}
   b: {{ host: b.example.net, open: true, listen: {{ stomp: 0.0.0.0:61613 }} }}"
     );
-    let mesh = Topology::parse(&text).unwrap_or_else(|faults| panic!("{text}\n{faults}"));
-    let (mut queues, mut links, mut link_sets) = (Vec::new(), Vec::new(), Vec::new());
-    for (queue, declared) in mesh.view("edge").queues.iter().enumerate() {
+    let mesh = Topology::parse(&text).unwrap_or_else(|errors| panic!("{text}\n{errors}"));
+
+    let mut queue_configs = Vec::new();
+    let mut links = Vec::new();
+    let mut link_sets = Vec::new();
+    for (queue, declared_queue) in mesh.view("edge").queues.iter().enumerate() {
         let first = links.len();
         links.extend(mesh.agent("edge").unwrap().forward.iter().map(|link| LinkConfig {
-            name: backlog_name(&link.name, &declared.name, &mesh.queue),
+            name: backlog_name(&link.name, &declared_queue.name, &mesh.queue),
             takes: link.takes.clone(),
             ring: link.ring.clone(),
             fresh_first: link.pacing.fresh_first,
             ..LinkConfig::default()
         }));
-        link_sets.extend(
-            routes(&links, first)
-                .link_sets()
-                .iter()
-                .map(|set| LinkSet { queue, links: set.iter().copied().map(LinkIndex).collect() }),
-        );
-        queues.push(QueueConfig { name: declared.name.clone(), refuse_at_bytes: None });
+
+        for set in routes(&links, first).link_sets() {
+            link_sets.push(LinkSet { queue, links: set.iter().copied().map(LinkIndex).collect() });
+        }
+        queue_configs.push(QueueConfig { name: declared_queue.name.clone(), refuse_at_bytes: None });
     }
-    SpoolConfig { queues, links, link_sets, max_size_bytes: Some(16 << 20), ..config(dir) }
+
+    SpoolConfig { queues: queue_configs, links, link_sets, max_size_bytes: Some(16 << 20), ..config(dir) }
 }
 
 /// The routes to the links from index `first` onward.
 fn routes(links: &[LinkConfig], first: usize) -> Routes {
-    let route =
-        |(link, it): (usize, &LinkConfig)| QueueLink { link, takes: it.takes.clone(), ring: it.ring.clone() };
-    Routes::new(&Vec::from_iter(links.iter().enumerate().skip(first).map(route)))
+    let mut queue_links = Vec::new();
+    for (link, config) in links.iter().enumerate().skip(first) {
+        queue_links.push(QueueLink { link, takes: config.takes.clone(), ring: config.ring.clone() });
+    }
+    Routes::new(&queue_links)
 }
 
 /// The name and line count of each backlog that is not empty.
@@ -52,11 +56,12 @@ fn backlogs(spool: &Spool) -> Vec<(String, i64)> {
 
 #[test]
 fn a_salvage_gives_each_shard_its_own_metrics() {
-    for more in ["", "match: web.**"] {
+    for filter in ["", "match: web.**"] {
         let dir = tempfile::tempdir().unwrap();
-        let edge =
-            format!("forward: [{{ graphite: {{ ring: [x, y, z], replicas: 2 }}, {more} }}, {{ to: a }}]");
-        let mut spool = Spool::open(spool_of(dir.path(), "", &edge), Wall(0)).unwrap();
+        let forward =
+            format!("forward: [{{ graphite: {{ ring: [x, y, z], replicas: 2 }}, {filter} }}, {{ to: a }}]");
+        let mut spool = Spool::open(spool_of(dir.path(), "", &forward), Wall(0)).unwrap();
+
         let routes = routes(&spool.config.links, 0);
         let mut batches = vec![String::new(); spool.config.link_sets.len()];
         for name in (0..100).map(|number| format!("web.m{number}")) {
@@ -64,17 +69,18 @@ fn a_salvage_gives_each_shard_its_own_metrics() {
                 batches[link_set] += &format!("{name} 1 1\n");
             }
         }
-        batches
-            .iter()
-            .enumerate()
-            .for_each(|(link_set, lines)| ingest(&mut spool, &raw(lines).seal(link_set)));
+        for (link_set, lines) in batches.iter().enumerate() {
+            ingest(&mut spool, &raw(lines).seal(link_set));
+        }
         let before = backlogs(&spool);
+
         faults::damage_table(&spool, dir.path(), "delivery");
         begin_to_replace(&mut spool);
         finish_salvage(&mut spool);
+
         // A link outside the ring may also get the shards' batches.
-        let exact = if more.is_empty() { ..3 } else { ..before.len() };
-        assert_eq!(backlogs(&spool)[exact], before[exact]);
+        let compared_links = if filter.is_empty() { ..3 } else { ..before.len() };
+        assert_eq!(backlogs(&spool)[compared_links], before[compared_links]);
         assert_eq!(spool.losses(Wall(0)).unwrap().len(), 0);
     }
 }

@@ -11,12 +11,15 @@ fn the_debug_log_follows_a_batch_without_revealing_its_epoch() {
         spool.read_ahead(LINK, Lane::Backlog, at(0)).unwrap();
         leases.take_ready(Lane::Backlog).unwrap().0
     };
+
     let ((), log) = with_log_at(tracing::Level::DEBUG, || {
         ingest(&mut spool, &raw("a 1 1\n").seal(0));
         leases.release(lease(&mut spool));
         let rows = leases.end(lease(&mut spool)).unwrap();
         spool.transact(|transaction| transaction.settle(LINK, rows, &Verdict::Delivered)).unwrap();
     });
+
+    // The searches share one iterator, so the events must appear in this order.
     let mut lines = log.lines();
     for event in [
         r#"batch appended batch=1 number="us-east:"#,

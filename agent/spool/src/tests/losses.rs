@@ -8,9 +8,8 @@ use crate::tables::losses::{self, Dropped};
 const MINUTE_MS: i64 = 60_000;
 
 fn append_at(spool: &mut Spool, accepted_ms: i64) {
-    let raw =
-        RawBatch { accepted_at: Period::from_ms(accepted_ms, accepted_ms + 500), ..raw("a 1 1\nb 2 2\n") };
-    let sealed = raw.seal(0);
+    let accepted_at = Period::from_ms(accepted_ms, accepted_ms + 500);
+    let sealed = RawBatch { accepted_at, ..raw("a 1 1\nb 2 2\n") }.seal(0);
     spool.transact(|transaction| transaction.append(&sealed)).unwrap();
 }
 
@@ -23,48 +22,52 @@ fn drop_one(spool: &mut Spool, now_ms: i64) {
 fn consecutive_drops_are_one_loss() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
-    (0..4).for_each(|number| append_at(&mut spool, 1000 * number));
+    for number in 0..4 {
+        append_at(&mut spool, 1000 * number);
+    }
+
     for minute in [100, 109, 118, 200] {
         drop_one(&mut spool, minute * MINUTE_MS);
     }
-    let loss = |minutes: (i64, i64), batches, accepted_ms: (i64, i64)| Loss {
+
+    let loss = |minutes: RangeInclusive<i64>, batches, accepted_ms: RangeInclusive<i64>| Loss {
         site: None,
         link: "eu".to_owned(),
         reason: "spool_limit".to_owned(),
-        began_ms: Wall(minutes.0 * MINUTE_MS),
-        ended_ms: Wall(minutes.1 * MINUTE_MS),
+        began_ms: Wall(minutes.start() * MINUTE_MS),
+        ended_ms: Wall(minutes.end() * MINUTE_MS),
         batches,
         lines: 2 * batches,
-        accepted_first_ms: Wall(accepted_ms.0),
-        accepted_last_ms: Wall(accepted_ms.1),
+        accepted_first_ms: Wall(*accepted_ms.start()),
+        accepted_last_ms: Wall(*accepted_ms.end()),
     };
-    let expected = [loss((200, 200), 1, (3000, 3500)), loss((100, 118), 3, (0, 2500))];
+    let expected = [loss(200..=200, 1, 3000..=3500), loss(100..=118, 3, 0..=2500)];
     assert_eq!(spool.losses(Wall(0)).unwrap(), expected, "the newest first");
     assert_eq!(spool.losses(Wall(119 * MINUTE_MS)).unwrap(), expected[..1]);
+
     drop(spool);
-    assert_eq!(
-        Spool::open(config(dir.path()), Wall(0)).unwrap().losses(Wall(0)).unwrap(),
-        expected,
-        "after a restart"
-    );
+    let spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
+    assert_eq!(spool.losses(Wall(0)).unwrap(), expected, "after a restart");
 }
 
 #[test]
 fn the_list_is_bounded() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
-    let tx = spool.db.transaction().unwrap();
+
+    let transaction = spool.db.transaction().unwrap();
     for hour in 0..1010 {
-        let dropped = Dropped {
+        let dropped_metrics = Dropped {
             origin: "us-east".into(),
             reason: DropReason::SpoolLimit,
             amount: Amount { batches: 1, lines: 2, bytes: 9 },
             accepted_at: Period::from_ms(0, 0),
             at: Wall(hour * 60 * MINUTE_MS),
         };
-        losses::add(&tx, LinkId::NODE.next(), &dropped).unwrap();
+        losses::add(&transaction, LinkId::NODE.next(), &dropped_metrics).unwrap();
     }
-    tx.commit().unwrap();
+    transaction.commit().unwrap();
+
     let losses = spool.losses(Wall(0)).unwrap();
     assert_eq!((losses.len(), losses[0].began_ms), (1000, Wall(1009 * 60 * MINUTE_MS)));
 }
@@ -76,8 +79,10 @@ fn a_loss_names_its_link() {
     let mut spool = Spool::open(faults::two_links(dir.path()), Wall(0)).unwrap();
     append_now(&mut spool, &noise(1));
     drop(spool);
+
     let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
     drop_one(&mut spool, 0);
+
     let links: Vec<(String, i64)> =
         spool.losses(Wall(0)).unwrap().into_iter().map(|loss| (loss.link, loss.lines)).collect();
     assert_eq!(links, [("archive".to_owned(), 200), ("eu".to_owned(), 200)]);
@@ -88,12 +93,16 @@ fn a_loss_names_its_link() {
 fn losses_to_a_corrupt_file_are_listed() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
-    (0..5).for_each(|number| append_at(&mut spool, 1000 * number));
+    for number in 0..5 {
+        append_at(&mut spool, 1000 * number);
+    }
     drop_one(&mut spool, 0);
+
     spool.db.execute("DELETE FROM body WHERE id = 3", []).unwrap();
     replace(&mut spool);
+
     let losses = spool.losses(Wall(0)).unwrap();
-    let listed = losses.iter().map(|loss| (&*loss.link, &*loss.reason, loss.lines)).collect::<Vec<_>>();
-    assert_eq!(listed, [("eu", "corrupt", 2), ("eu", "spool_limit", 2)]);
+    let entries = losses.iter().map(|loss| (&*loss.link, &*loss.reason, loss.lines)).collect::<Vec<_>>();
+    assert_eq!(entries, [("eu", "corrupt", 2), ("eu", "spool_limit", 2)]);
     assert_eq!((losses[0].accepted_first_ms, losses[0].accepted_last_ms), (Wall(2000), Wall(2500)));
 }

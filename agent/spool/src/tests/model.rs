@@ -6,9 +6,8 @@ use proptest::prelude::*;
 
 use super::change::{all_of, change, verify};
 use super::faults::two_links;
-use super::hold::holding;
+use super::hold::{holding, replay_command};
 use super::*;
-use crate::leases::key_of;
 
 /// The links of [`two_links`]. The first one holds what it has delivered.
 const LINKS: [&str; 2] = ["eu", "archive"];
@@ -79,11 +78,30 @@ fn operation() -> impl Strategy<Value = Operation> {
     ]
 }
 
+/// A lease, with the model's numbers for the batches in it.
+#[derive(Debug)]
+struct ModelLease {
+    inner: LeasedBatch,
+    numbers: Vec<usize>,
+}
+
+impl ModelLease {
+    /// The lines of each batch in the lease, by its number.
+    fn bodies(&self) -> Vec<(usize, String)> {
+        let mut bodies = Vec::new();
+        for (&number, part) in self.numbers.iter().zip(&self.inner.batch.parts) {
+            let body = zstd::bulk::decompress(&part.body, 1 << 20).unwrap();
+            bodies.push((number, String::from_utf8(body).unwrap()));
+        }
+        bodies
+    }
+}
+
 /// The expected state of one link. The maps hold the lines of each batch, by its number.
 #[derive(Debug, Default)]
 struct ModelLink {
     waiting: BTreeMap<usize, String>,
-    leased: Vec<(LeasedBatch, Vec<usize>)>,
+    leased: Vec<ModelLease>,
     aside: BTreeMap<usize, String>,
     held: BTreeMap<usize, String>,
     delivered_lines: i64,
@@ -95,7 +113,15 @@ struct ModelLink {
 
 impl ModelLink {
     fn is_leased(&self, number: usize) -> bool {
-        self.leased.iter().any(|(_, numbers)| numbers.contains(&number))
+        self.leased.iter().any(|lease| lease.numbers.contains(&number))
+    }
+
+    /// The numbers of the leased batches that have not been dropped.
+    fn stored_leased_batches(&self) -> impl Iterator<Item = &usize> {
+        self.leased
+            .iter()
+            .flat_map(|lease| &lease.numbers)
+            .filter(|number| !self.dropped_while_leased.contains(number))
     }
 
     /// Whether the link still needs the batch.
@@ -105,13 +131,15 @@ impl ModelLink {
     }
 
     fn drop_batch(&mut self, number: usize, lines: i64) {
-        if self.needs(number) {
-            self.dropped_lines += lines;
-            self.waiting.remove(&number);
-            self.aside.remove(&number);
-            if self.is_leased(number) {
-                self.dropped_while_leased.insert(number);
-            }
+        if !self.needs(number) {
+            return;
+        }
+
+        self.dropped_lines += lines;
+        self.waiting.remove(&number);
+        self.aside.remove(&number);
+        if self.is_leased(number) {
+            self.dropped_while_leased.insert(number);
         }
     }
 }
@@ -132,8 +160,15 @@ impl Model {
     fn new() -> Self {
         let dir = tempfile::tempdir().unwrap();
         let spool = Some(Spool::open(holding(two_links(dir.path())), Wall(0)).unwrap());
-        let (lines, links) = (Vec::new(), Default::default());
-        Self { dir, spool, lines, numbered: 0, accepted_lines: 0, now_ms: 0, links }
+        Self {
+            dir,
+            spool,
+            lines: Vec::new(),
+            numbered: 0,
+            accepted_lines: 0,
+            now_ms: 0,
+            links: Default::default(),
+        }
     }
 
     fn spool(&mut self) -> &mut Spool {
@@ -142,6 +177,7 @@ impl Model {
 
     fn apply(&mut self, operation: &Operation) {
         self.now_ms += 4 * 60 * 1000;
+
         match *operation {
             Operation::Append { link_set, lines } => self.append(link_set, lines),
             Operation::Lease { link } => self.lease(link),
@@ -166,6 +202,7 @@ impl Model {
             Operation::Compact => self.compact(),
             Operation::Tick => self.spool().tick_compaction().unwrap(),
         }
+
         self.compare();
     }
 
@@ -173,6 +210,7 @@ impl Model {
         let number = self.lines.len();
         let body: String = (0..lines).map(|line| format!("m{number}.{line} 1 1\n")).collect();
         let sealed = raw(&body).seal(link_set);
+
         let append = |transaction: &mut SpoolTransaction<'_>| {
             if lines.is_multiple_of(3) {
                 transaction.spare_pages()?;
@@ -180,6 +218,7 @@ impl Model {
             transaction.append(&sealed)
         };
         self.spool().transact(append).unwrap();
+
         let links: &[usize] = if link_set == 0 { &[0, 1] } else { &[1] };
         for &link in links {
             self.links[link].waiting.insert(number, body.clone());
@@ -197,48 +236,47 @@ impl Model {
     /// Leases batches and checks that they are the oldest queued batches, in order and without gaps.
     fn lease(&mut self, link: usize) {
         finish_salvage(self.spool());
-        for leased in self.spool().lease(LinkIndex(link), Lane::Backlog, 4096).unwrap() {
-            let mut found = Vec::new();
-            leased.batch.append_lines(&mut found).unwrap();
-            let found = String::from_utf8(found).unwrap();
+
+        for lease in self.spool().lease(LinkIndex(link), Lane::Backlog, 4096).unwrap() {
+            let actual = batch_text(&lease.batch);
             let mut expected = String::new();
             let mut numbers = Vec::new();
-            while expected.len() < found.len() {
+            while expected.len() < actual.len() {
                 let (number, body) =
                     self.links[link].waiting.pop_first().expect("more batches were leased than waited");
                 expected.push_str(&body);
                 numbers.push(number);
             }
-            assert_eq!(found, expected);
-            self.links[link].leased.push((leased, numbers));
+
+            assert_eq!(actual, expected);
+            self.links[link].leased.push(ModelLease { inner: lease, numbers });
         }
     }
 
-    fn take_lease(&mut self, link: usize, nth: usize) -> Option<(LeasedBatch, Vec<usize>)> {
-        let leased = &mut self.links[link].leased;
-        (nth < leased.len()).then(|| leased.remove(nth))
+    fn take_lease(&mut self, link: usize, nth: usize) -> Option<ModelLease> {
+        let leases = &mut self.links[link].leased;
+        if nth < leases.len() { Some(leases.remove(nth)) } else { None }
     }
 
-    fn settle(&mut self, link: usize, nth: usize, verdict: &Verdict) {
-        let Some((leased, numbers)) = self.take_lease(link, nth) else {
+    fn settle(&mut self, link: usize, nth: usize, outcome: &Verdict) {
+        let Some(lease) = self.take_lease(link, nth) else {
             return;
         };
-        let spool = self.spool.as_mut().unwrap();
-        let rows = spool.links[link].leases.end(key_of(leased.first)).unwrap();
-        spool.transact(|transaction| transaction.settle(LinkIndex(link), rows, verdict)).unwrap();
-        let (holds, link) = (link == 0, &mut self.links[link]);
-        for (number, body) in bodies(&leased, &numbers) {
-            let was_dropped = link.dropped_while_leased.remove(&number);
-            match verdict {
-                Verdict::Delivered => {
-                    link.delivered_lines += self.lines[number];
-                    link.dropped_lines -= if was_dropped { self.lines[number] } else { 0 };
-                    if holds && !was_dropped {
-                        link.held.insert(number, body);
-                    }
+        finish_lease(self.spool(), LinkIndex(link), lease.inner.first, outcome);
+
+        let holds_batches = link == 0;
+        let model_link = &mut self.links[link];
+        for (number, body) in lease.bodies() {
+            let was_dropped = model_link.dropped_while_leased.remove(&number);
+            if matches!(outcome, Verdict::Delivered) {
+                model_link.delivered_lines += self.lines[number];
+                if was_dropped {
+                    model_link.dropped_lines -= self.lines[number];
+                } else if holds_batches {
+                    model_link.held.insert(number, body);
                 }
-                _ if was_dropped => {}
-                _ => drop(link.aside.insert(number, body)),
+            } else if !was_dropped {
+                model_link.aside.insert(number, body);
             }
         }
     }
@@ -246,13 +284,8 @@ impl Model {
     /// Replays the first link's held batches. A batch that the second link also needs is copied.
     fn replay(&mut self) {
         finish_salvage(self.spool());
-        let action = ChangeAction::Replay {
-            confirmed_ms: Wall(0)..=Wall::MAX,
-            pattern: None,
-            only_once: false,
-            until_now: false,
-        };
-        change(self.spool(), Change { selection: Selection::default(), action, is_dry_run: false });
+        change(self.spool(), replay_command(Wall(0)..=Wall::MAX, None));
+
         for (mut number, body) in std::mem::take(&mut self.links[0].held) {
             self.numbered += 1;
             if self.links[1].needs(number) {
@@ -268,6 +301,7 @@ impl Model {
             // These batches become held once they are copied.
             finish_salvage(self.spool());
         }
+
         begin_to_replace(self.spool());
         self.links[0].held.clear();
     }
@@ -275,34 +309,42 @@ impl Model {
     /// Drops the oldest batch that no link has leased. A held batch goes first.
     fn drop_oldest(&mut self) {
         finish_salvage(self.spool());
-        let kept = (0..self.lines.len()).filter(|&number| self.links.iter().any(|link| link.needs(number)));
-        // If there is none, a leased batch goes. A batch that is only set aside goes last.
-        let oldest = kept.min_by_key(|&number| {
-            let is_aside = |link: &ModelLink| !link.needs(number) || link.aside.contains_key(&number);
-            (self.links.iter().all(is_aside), self.links.iter().any(|link| link.is_leased(number)), number)
-        });
+
         if self.links[0].held.pop_first().is_some() {
             self.spool().transact(|transaction| transaction.evict_held(1)).unwrap();
             return;
         }
+
+        // If every batch is leased, a leased batch goes. A batch that is only set aside goes last.
+        let undelivered_batches =
+            (0..self.lines.len()).filter(|&number| self.links.iter().any(|link| link.needs(number)));
+        let oldest = undelivered_batches.min_by_key(|&number| {
+            let is_only_set_aside =
+                self.links.iter().all(|link| !link.needs(number) || link.aside.contains_key(&number));
+            let is_leased = self.links.iter().any(|link| link.is_leased(number));
+            (is_only_set_aside, is_leased, number)
+        });
         if let Some(number) = oldest {
             let lines = self.lines[number];
-            self.links.iter_mut().for_each(|link| link.drop_batch(number, lines));
+            for link in &mut self.links {
+                link.drop_batch(number, lines);
+            }
         }
+
         let now_ms = self.now_ms;
         self.spool().transact(|transaction| transaction.drop_oldest(1, Wall(now_ms))).unwrap();
     }
 
     fn release(&mut self, link: usize, nth: usize) {
-        let Some((leased, numbers)) = self.take_lease(link, nth) else {
+        let Some(lease) = self.take_lease(link, nth) else {
             return;
         };
-        self.return_to_waiting(link, &leased, &numbers);
-        self.spool().links[link].leases.release(key_of(leased.first));
+        self.return_to_waiting(link, &lease);
+        self.spool().links[link].leases.release(key_of(lease.inner.first));
     }
 
-    fn return_to_waiting(&mut self, link: usize, leased: &LeasedBatch, numbers: &[usize]) {
-        for (number, body) in bodies(leased, numbers) {
+    fn return_to_waiting(&mut self, link: usize, lease: &ModelLease) {
+        for (number, body) in lease.bodies() {
             if !self.links[link].dropped_while_leased.remove(&number) {
                 self.links[link].waiting.insert(number, body);
             }
@@ -313,6 +355,7 @@ impl Model {
         while !self.links[from].leased.is_empty() {
             self.release(from, 0);
         }
+
         let to = 1 - from;
         // A late receipt would count for the dropped batch and also for the batch that was moved into its
         // place.
@@ -320,8 +363,10 @@ impl Model {
             return;
         }
         change(self.spool(), all_of(LINKS[from], ChangeAction::MoveTo(LINKS[to].to_owned())));
-        let moved = std::mem::take(&mut self.links[from].waiting);
-        for (number, body) in moved.into_iter().chain(std::mem::take(&mut self.links[from].aside)) {
+
+        let queued_batches = std::mem::take(&mut self.links[from].waiting);
+        let set_aside_batches = std::mem::take(&mut self.links[from].aside);
+        for (number, body) in queued_batches.into_iter().chain(set_aside_batches) {
             if !self.links[to].needs(number) {
                 self.links[to].held.remove(&number);
                 self.links[to].waiting.insert(number, body);
@@ -331,16 +376,22 @@ impl Model {
 
     fn reopen(&mut self) {
         for link in 0..2 {
-            for (leased, numbers) in std::mem::take(&mut self.links[link].leased) {
-                self.return_to_waiting(link, &leased, &numbers);
+            for lease in std::mem::take(&mut self.links[link].leased) {
+                self.return_to_waiting(link, &lease);
             }
         }
+
         if !self.spool().in_memory.postponed.is_empty() {
-            // A crash would lose these verdicts, and the batches would be sent again.
+            // A crash would lose these outcomes, and the batches would be sent again.
             finish_salvage(self.spool());
         }
+
         self.spool = None;
         self.spool = Some(Spool::open(holding(two_links(self.dir.path())), Wall(0)).unwrap());
+    }
+
+    fn count_lines<'a>(&self, numbers: impl Iterator<Item = &'a usize>) -> i64 {
+        numbers.map(|&number| self.lines[number]).sum()
     }
 
     /// Checks that the spool's tally balances and matches the model.
@@ -351,52 +402,45 @@ impl Model {
         if !self.spool().records.salvages.is_empty() {
             return;
         }
+
         self.every_number_is_explained();
         for (model, link) in self.links.iter().zip(&report.links) {
-            let lines = |numbers: &mut dyn Iterator<Item = &usize>| -> i64 {
-                numbers.map(|&number| self.lines[number]).sum()
-            };
-            let leased = model.leased.iter().flat_map(|(_, numbers)| numbers);
-            let mut leased = leased.filter(|number| !model.dropped_while_leased.contains(number));
-            assert_eq!(link.backlog.lines, lines(&mut leased) + lines(&mut model.waiting.keys()));
+            let leased_lines = self.count_lines(model.stored_leased_batches());
+            assert_eq!(link.backlog.lines, leased_lines + self.count_lines(model.waiting.keys()));
             assert_eq!(link.delivered.lines, model.delivered_lines);
-            assert_eq!(link.aside.lines, lines(&mut model.aside.keys()));
-            assert_eq!(link.held.lines, lines(&mut model.held.keys()));
+            assert_eq!(link.aside.lines, self.count_lines(model.aside.keys()));
+            assert_eq!(link.held.lines, self.count_lines(model.held.keys()));
             assert_eq!(link.dropped(DropReason::SpoolLimit).lines, model.dropped_lines);
             assert_eq!(link.dropped_lines(), model.dropped_lines);
-            let lost = losses.iter().filter(|loss| loss.link == link.name);
-            assert_eq!(lost.map(|loss| loss.lines).sum::<i64>(), model.dropped_lines, "{losses:?}");
+
+            let link_losses = losses.iter().filter(|loss| loss.link == link.name);
+            assert_eq!(link_losses.map(|loss| loss.lines).sum::<i64>(), model.dropped_lines, "{losses:?}");
             assert_eq!(link.oldest_ms.is_some(), link.backlog.batches > 0);
         }
     }
-}
 
-impl Model {
     /// Checks that every batch that the spool has numbered is still stored or has a recorded outcome.
     fn every_number_is_explained(&self) {
-        let NumberAccount { kept, records, .. } =
+        let NumberAccount { kept: stored_seqs, records, .. } =
             Inspection::open(self.dir.path()).unwrap().numbers().unwrap();
-        let (mut numbered, mut explained) = (BTreeSet::new(), BTreeSet::new());
-        for (record, epochs) in records.into_iter().chain([("kept".to_owned(), kept)]) {
-            let of_record = if matches!(Record::of(&record), Record::Numbered(_)) {
-                &mut numbered
+
+        let mut assigned_seqs = BTreeSet::new();
+        let mut accounted_seqs = BTreeSet::new();
+        for (record, epochs) in records.into_iter().chain([("kept".to_owned(), stored_seqs)]) {
+            let target = if matches!(Record::of(&record), Record::Numbered(_)) {
+                &mut assigned_seqs
             } else {
-                &mut explained
+                &mut accounted_seqs
             };
             for (epoch, chunks) in epochs {
                 let seqs = chunks.iter().flat_map(Chunks::ranges).flat_map(|(first, last)| first..=last);
-                of_record.extend(seqs.map(|seq| (epoch.clone(), seq)));
+                target.extend(seqs.map(|seq| (epoch.clone(), seq)));
             }
         }
-        assert_eq!(numbered.len(), self.numbered);
-        assert!(numbered.is_subset(&explained), "{:?}", numbered.difference(&explained));
-    }
-}
 
-/// The lines of each batch in a lease, by its number.
-fn bodies(leased: &LeasedBatch, numbers: &[usize]) -> Vec<(usize, String)> {
-    let body = |body: &[u8]| String::from_utf8(zstd::bulk::decompress(body, 1 << 20).unwrap()).unwrap();
-    numbers.iter().zip(&leased.batch.parts).map(|(&number, part)| (number, body(&part.body))).collect()
+        assert_eq!(assigned_seqs.len(), self.numbered);
+        assert!(assigned_seqs.is_subset(&accounted_seqs), "{:?}", assigned_seqs.difference(&accounted_seqs));
+    }
 }
 
 proptest! {
@@ -408,27 +452,28 @@ proptest! {
         for operation in &operations {
             model.apply(operation);
         }
+
         // In the end, every batch that neither link needs is gone, and all others are still there.
         let mut spool = model.spool.take().unwrap();
         finish_salvage(&mut spool);
         for link in 0..2 {
-            let leased = model.links[link].leased.iter().flat_map(|(_, numbers)| numbers);
-            let leased = leased.filter(|number| !model.links[link].dropped_while_leased.contains(number)).count();
-            let waiting = model.links[link].waiting.len();
-            let aside = usize::try_from(spool.report().unwrap().links[link].aside.batches).unwrap();
-            let rows: usize = spool
-                .db
-                .query_row("SELECT count(*) FROM delivery WHERE link = ?1", [spool.links[link].id], |row| row.get(0))
-                .unwrap();
-            prop_assert_eq!(rows, leased + waiting + aside + model.links[link].held.len());
+            let expected = &model.links[link];
+            let leased_batches = expected.stored_leased_batches().count();
+            let set_aside_batches = usize::try_from(spool.report().unwrap().links[link].aside.batches).unwrap();
+
+            let sql = "SELECT count(*) FROM delivery WHERE link = ?1";
+            let rows: usize = spool.db.query_row(sql, [spool.links[link].id], |row| row.get(0)).unwrap();
+            prop_assert_eq!(rows, leased_batches + expected.waiting.len() + set_aside_batches + expected.held.len());
         }
-        let unneeded: i64 = spool
-            .db
-            .query_row("SELECT count(*) FROM batch WHERE id NOT IN (SELECT batch FROM delivery)", [], |row| row.get(0))
-            .unwrap();
-        prop_assert_eq!(unneeded, 0);
-        let unneeded = "SELECT 1 FROM segment WHERE NOT EXISTS (SELECT 1 FROM batch WHERE block = segment.id / 1024)";
-        prop_assert!(!spool.db.prepare(unneeded).unwrap().exists([]).unwrap());
+
+        let sql = "SELECT count(*) FROM batch WHERE id NOT IN (SELECT batch FROM delivery)";
+        let orphaned_batches: i64 = spool.db.query_row(sql, [], |row| row.get(0)).unwrap();
+        prop_assert_eq!(orphaned_batches, 0);
+
+        let sql = "SELECT 1 FROM segment WHERE NOT EXISTS (SELECT 1 FROM batch WHERE block = segment.id / 1024)";
+        let has_orphaned_segments = spool.db.prepare(sql).unwrap().exists([]).unwrap();
+        prop_assert!(!has_orphaned_segments);
+
         spool.transact(|_| Ok(())).unwrap();
         verify(model.dir.path());
     }

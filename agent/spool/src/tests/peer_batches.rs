@@ -5,7 +5,8 @@ use super::*;
 pub(super) fn peer_batch(sent_by: &str, is_expected: bool) -> PeerBatch {
     let number = Number { origin: "web".into(), epoch: Epoch([7; 16]), seq: 1 };
     let sealed = raw("a 1 1\n").seal(0);
-    let kept = if is_expected { StoredAs::Whole(sealed) } else { StoredAs::Renumbered(vec![sealed]) };
+    let storage = if is_expected { StoredAs::Whole(sealed) } else { StoredAs::Renumbered(vec![sealed]) };
+
     PeerBatch {
         number,
         content: 0,
@@ -14,7 +15,7 @@ pub(super) fn peer_batch(sent_by: &str, is_expected: bool) -> PeerBatch {
         is_expected,
         lane: Lane::Fresh,
         hops: "web".to_owned(),
-        kept,
+        kept: storage,
         lost_lines: 0,
         came_at: Wall(0),
     }
@@ -27,7 +28,9 @@ fn taken(peer_batches: &[PeerBatch]) -> i64 {
         let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
         spool.transact(|transaction| transaction.take(peer_batch)).unwrap();
     }
-    Spool::open(config(dir.path()), Wall(0)).unwrap().report().unwrap().accepted.batches
+
+    let spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
+    spool.report().unwrap().accepted.batches
 }
 
 #[test]

@@ -17,8 +17,9 @@ fn append_for(spool: &mut Spool, link_set: usize, lines: &str) {
 fn leased(spool: &mut Spool, link: usize) -> String {
     let mut lines = Vec::new();
     while spool.links[link].leases.has_waiting(Lane::Backlog) {
-        let leased = spool.lease(LinkIndex(link), Lane::Backlog, 64 * 1024).unwrap();
-        leased.iter().for_each(|leased| leased.batch.append_content(&mut lines).unwrap());
+        for lease in spool.lease(LinkIndex(link), Lane::Backlog, 64 * 1024).unwrap() {
+            lease.batch.append_content(&mut lines).unwrap();
+        }
     }
     String::from_utf8(lines).unwrap()
 }
@@ -27,6 +28,7 @@ fn leased(spool: &mut Spool, link: usize) -> String {
 fn a_link_that_keeps_up_leases_batches_from_memory() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
+
     for round in 0..3 {
         append_now(&mut spool, &format!("a 1 {round}\n"));
         append_now(&mut spool, &format!("b 2 {round}\n"));
@@ -39,11 +41,13 @@ fn a_link_that_keeps_up_leases_batches_from_memory() {
 fn each_link_leases_its_own_batches() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = Spool::open(two_links(dir.path()), Wall(0)).unwrap();
+
     append_for(&mut spool, 1, "archive 1 1\n");
     append_for(&mut spool, 0, "both 1 1\n");
     append_for(&mut spool, 1, "archive 2 2\n");
     append_for(&mut spool, 0, "both 2 2\n");
     spoil(&spool);
+
     assert_eq!(leased(&mut spool, 0), "both 1 1\nboth 2 2\n");
     assert_eq!(leased(&mut spool, 1), "archive 1 1\nboth 1 1\narchive 2 2\nboth 2 2\n");
 }
@@ -53,10 +57,14 @@ fn a_link_that_fell_behind_reads_the_file_until_it_has_caught_up() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
     let batch = |number| noise(number).repeat(6);
+
     // More than the spool keeps in memory.
     let count = 4 * 1024 * 1024 / batch(0).len() * 2;
-    (0..count).for_each(|number| append_now(&mut spool, &batch(number)));
+    for number in 0..count {
+        append_now(&mut spool, &batch(number));
+    }
     assert_eq!(leased(&mut spool, 0), (0..count).map(batch).collect::<String>());
+
     append_now(&mut spool, "a 1 1\n");
     spoil(&spool);
     assert_eq!(leased(&mut spool, 0), "a 1 1\n");
@@ -68,6 +76,7 @@ fn dropped_batches_are_not_leased() {
     let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
     append_now(&mut spool, "a 1 1\n");
     append_now(&mut spool, "b 2 2\n");
+
     spool.transact(|transaction| transaction.drop_oldest(1, Wall(0))).unwrap();
     assert_eq!(leased(&mut spool, 0), "b 2 2\n");
 }
@@ -77,9 +86,11 @@ fn an_idle_spool_keeps_no_batches_in_memory() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
     append_now(&mut spool, "a 1 1\n");
+
     spool.tick(at(0), || false).unwrap();
     spool.tick(at(0), || false).unwrap();
     spoil(&spool);
+
     assert_eq!(leased(&mut spool, 0), "");
     assert_eq!(spool.in_memory.damaged.len(), 1);
 }
@@ -87,24 +98,28 @@ fn an_idle_spool_keeps_no_batches_in_memory() {
 #[test]
 fn a_few_batches_of_a_plain_drain_are_decoded_ahead() {
     let batch = |number| format!("m{number:02} 1 1\n").repeat(5000);
-    for (is_plain, is_compacted, expected) in
+    for (is_plain, is_compacted, decoded_range) in
         [(true, false, 12..24), (false, false, 0..0), (true, true, 0..0)]
     {
         let dir = tempfile::tempdir().unwrap();
         let mut config = config(dir.path());
         config.links[0].is_plain = is_plain;
         let mut spool = Spool::open(config, Wall(0)).unwrap();
-        (0..30).for_each(|number| append_now(&mut spool, &batch(number)));
+        for number in 0..30 {
+            append_now(&mut spool, &batch(number));
+        }
         spool.forget_recent();
         if is_compacted {
             spool.compact_all();
         }
+
         spool.read_ahead(LINK, Lane::Backlog, at(0)).unwrap();
         for number in 0..30 {
-            let (_, ready) = spool.links[0].leases.take_ready(Lane::Backlog).unwrap();
-            assert_eq!(ready.parts[0].plain.is_some(), expected.contains(&number), "{number}");
+            let (_, ready_batch) = spool.links[0].leases.take_ready(Lane::Backlog).unwrap();
+            assert_eq!(ready_batch.parts[0].plain.is_some(), decoded_range.contains(&number), "{number}");
+
             let mut lines = Vec::new();
-            ready.append_content(&mut lines).unwrap();
+            ready_batch.append_content(&mut lines).unwrap();
             assert_eq!(lines, batch(number).as_bytes());
         }
     }

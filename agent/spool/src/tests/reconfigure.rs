@@ -19,19 +19,21 @@ async fn counts(handle: &SpoolHandle, link: &str) -> (i64, i64) {
 #[tokio::test]
 async fn a_running_link_keeps_its_leases_under_another_number() {
     let dir = tempfile::tempdir().unwrap();
-    with_spool_thread(Spool::open(with_links(dir.path(), &["eu"]), Wall(0)).unwrap(), async |old| {
-        append(&old, "a 1 1\n").await;
-        let mut source = SpoolSource::new(old.clone(), LINK, Lane::Backlog);
+    with_spool_thread(Spool::open(with_links(dir.path(), &["eu"]), Wall(0)).unwrap(), async |old_handle| {
+        append(&old_handle, "a 1 1\n").await;
+        let mut source = SpoolSource::new(old_handle.clone(), LINK, Lane::Backlog);
         let first = source.lease().await.unwrap();
-        let new = old.reconfigure(with_links(dir.path(), &["us", "eu"]), vec!["eu".to_owned()]);
-        let new = new.await.unwrap().unwrap();
-        append(&new, "b 2 2\n").await;
+
+        let new_config = with_links(dir.path(), &["us", "eu"]);
+        let new_handle = old_handle.reconfigure(new_config, vec!["eu".to_owned()]).await.unwrap().unwrap();
+        append(&new_handle, "b 2 2\n").await;
         let second = source.lease().await.unwrap();
         assert_eq!(lines_of(&second), "b 2 2\n", "the first batch is still leased");
+
         for lease in [first, second] {
-            old.end_lease(LINK, lease.end(), Verdict::Delivered).unwrap();
+            old_handle.end_lease(LINK, lease.end(), Verdict::Delivered).unwrap();
         }
-        assert_eq!([counts(&new, "us").await, counts(&new, "eu").await], [(1, 0), (0, 2)]);
+        assert_eq!([counts(&new_handle, "us").await, counts(&new_handle, "eu").await], [(1, 0), (0, 2)]);
     })
     .await;
 }
@@ -48,6 +50,7 @@ async fn a_running_link_finds_the_batches_after_a_reload_of_an_empty_spool() {
             handle.end_lease(LINK, lease.end(), Verdict::Delivered).unwrap();
             handle.reconfigure(config(dir.path()), vec!["eu".to_owned()]).await.unwrap().unwrap();
         }
+
         assert_eq!(counts(&handle, "eu").await, (0, 3));
     })
     .await;
@@ -56,12 +59,18 @@ async fn a_running_link_finds_the_batches_after_a_reload_of_an_empty_spool() {
 #[tokio::test]
 async fn a_late_response_from_a_removed_link_confirms_nothing_for_its_successor() {
     let dir = tempfile::tempdir().unwrap();
-    with_spool_thread(Spool::open(with_links(dir.path(), &["eu", "us"]), Wall(0)).unwrap(), async |old| {
-        append(&old, "a 1 1\n").await;
-        let lease = SpoolSource::new(old.clone(), LINK, Lane::Backlog).lease().await.unwrap();
-        let new = old.reconfigure(with_links(dir.path(), &["us"]), Vec::new()).await.unwrap().unwrap();
-        old.end_lease(LINK, lease.end(), Verdict::Delivered).unwrap();
-        assert_eq!([counts(&new, "us").await, counts(&new, "eu").await], [(1, 0), (1, 0)]);
-    })
+    with_spool_thread(
+        Spool::open(with_links(dir.path(), &["eu", "us"]), Wall(0)).unwrap(),
+        async |old_handle| {
+            append(&old_handle, "a 1 1\n").await;
+            let lease = SpoolSource::new(old_handle.clone(), LINK, Lane::Backlog).lease().await.unwrap();
+
+            let new_handle =
+                old_handle.reconfigure(with_links(dir.path(), &["us"]), Vec::new()).await.unwrap().unwrap();
+            old_handle.end_lease(LINK, lease.end(), Verdict::Delivered).unwrap();
+
+            assert_eq!([counts(&new_handle, "us").await, counts(&new_handle, "eu").await], [(1, 0), (1, 0)]);
+        },
+    )
     .await;
 }

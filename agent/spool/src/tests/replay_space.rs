@@ -11,16 +11,24 @@ fn held_by_two_links(dir: &Path, adjust: fn(&mut LinkConfig)) -> (Spool, usize) 
     let mut config = SpoolConfig { max_size_bytes: Some(1 << 20), ..holding(two_links(dir)) };
     config.link_sets.truncate(1);
     config.links[1].hold = config.links[0].hold;
-    config.links.iter_mut().for_each(adjust);
+    for link in &mut config.links {
+        adjust(link);
+    }
+
     let mut spool = compacted(config, 30);
-    let [lines, _] = [0, 1].map(|link| deliver(&mut spool, link, Lane::Backlog, 0).lines().count());
+    let lines = deliver(&mut spool, 0, Lane::Backlog, 0).lines().count();
+    deliver(&mut spool, 1, Lane::Backlog, 0);
     spool.measure();
     (spool, lines)
 }
 
 pub(super) fn replay_all(pattern: Option<&str>) -> Change {
-    let (confirmed_ms, pattern) = (Wall(0)..=Wall(0), pattern.map(str::to_owned));
-    let action = ChangeAction::Replay { confirmed_ms, pattern, only_once: true, until_now: false };
+    let action = ChangeAction::Replay {
+        confirmed_ms: Wall(0)..=Wall(0),
+        pattern: pattern.map(str::to_owned),
+        only_once: true,
+        until_now: false,
+    };
     Change { selection: Selection::default(), action, is_dry_run: false }
 }
 
@@ -32,29 +40,40 @@ fn no_limit_evicts_the_selection_of_a_replay() {
         |link| link.hold.as_mut().unwrap().max_size_bytes = Some(300_000),
         |link| link.hold.as_mut().unwrap().time = Duration::from_secs(1),
     ];
-    for (limit, pattern) in limits.into_iter().flat_map(|it| [(it, None), (it, Some("servers.**"))]) {
-        let dir = tempfile::tempdir().unwrap();
-        let (mut spool, lines) = held_by_two_links(dir.path(), limit);
-        let mut progress = spool.begin_change(replay_all(pattern)).unwrap();
-        let (mut sent, mut rounds) = ([0; 2], 0);
-        while rounds == 0 || progress.blocked_at_delivered().is_some() {
-            while spool.change_slice(&mut progress, Wall(0)).unwrap() {
-                maintain(&mut spool, at(60_000));
-                assert!(spool.budget.limits.fits_with_held(spool.budget.usage));
-            }
-            for (link, sent) in sent.iter_mut().enumerate() {
-                *sent += deliver(&mut spool, link, Lane::Backlog, 5000).lines().count();
-            }
-            rounds += 1;
-            assert!(rounds < 1000, "the replay makes no progress");
-        }
-        assert!(rounds > 1, "the copies must not fit at once");
-        assert_eq!(sent, [lines; 2], "{pattern:?}");
-        progress.into_touched().unwrap();
-        assert!(spool.pinned().is_empty());
-        drop(spool);
-        verify(dir.path());
+
+    for set_limit in limits {
+        assert_replay_is_complete(set_limit, None);
+        assert_replay_is_complete(set_limit, Some("servers.**"));
     }
+}
+
+fn assert_replay_is_complete(set_limit: fn(&mut LinkConfig), pattern: Option<&str>) {
+    let dir = tempfile::tempdir().unwrap();
+    let (mut spool, lines) = held_by_two_links(dir.path(), set_limit);
+    let mut progress = spool.begin_change(replay_all(pattern)).unwrap();
+
+    // In each round, the replay runs until it is out of space, and then the links drain.
+    let mut sent_lines = [0; 2];
+    let mut rounds = 0;
+    while rounds == 0 || progress.blocked_at_delivered().is_some() {
+        while spool.change_slice(&mut progress, Wall(0)).unwrap() {
+            maintain(&mut spool, at(60_000));
+            assert!(spool.budget.limits.fits_with_held(spool.budget.usage));
+        }
+        for (link, count) in sent_lines.iter_mut().enumerate() {
+            *count += deliver(&mut spool, link, Lane::Backlog, 5000).lines().count();
+        }
+        rounds += 1;
+        assert!(rounds < 1000, "the replay makes no progress");
+    }
+
+    assert!(rounds > 1, "the copies must not fit at once");
+    assert_eq!(sent_lines, [lines; 2], "{pattern:?}");
+    progress.into_touched().unwrap();
+    assert!(spool.pinned().is_empty());
+
+    drop(spool);
+    verify(dir.path());
 }
 
 #[test]
@@ -62,9 +81,11 @@ fn no_limit_evicts_the_selection_of_a_replay() {
 fn a_replay_that_gives_up_leaves_the_rest_held() {
     let dir = tempfile::tempdir().unwrap();
     let (mut spool, lines) = held_by_two_links(dir.path(), |_| ());
+
     let mut progress = spool.begin_change(replay_all(None)).unwrap();
     while spool.change_slice(&mut progress, Wall(0)).unwrap() {}
     assert!(matches!(progress.into_touched(), Err(ChangeError::NoRoom { lines: 1.. })));
+
     maintain(&mut spool, at(0));
     for link in spool.report().unwrap().links {
         assert_eq!(link.held.lines + link.backlog.lines, i64::try_from(lines).unwrap());
@@ -77,14 +98,40 @@ fn the_selection_of_an_interrupted_replay_stays_for_an_hour_after_a_restart() {
     let (mut spool, _) =
         held_by_two_links(dir.path(), |link| link.hold.as_mut().unwrap().max_size_bytes = Some(1));
     spool.begin_change(replay_all(None)).unwrap();
-    let (config, held) = (spool.config.clone(), spool.report().unwrap().links[1].held.lines);
+    let config = spool.config.clone();
+    let held_lines = spool.report().unwrap().links[1].held.lines;
+
     drop(spool);
     let mut spool = Spool::open(config, Wall(0)).unwrap();
-    let is_whole = [0, 3_599_000, 3_600_000].map(|ms| {
-        maintain(&mut spool, at(ms));
-        spool.report().unwrap().links.iter().all(|link| link.held.lines == held)
-    });
-    assert_eq!(is_whole, [true, true, false]);
+
+    for (now_ms, expected) in [(0, true), (3_599_000, true), (3_600_000, false)] {
+        maintain(&mut spool, at(now_ms));
+        let is_complete = spool.report().unwrap().links.iter().all(|link| link.held.lines == held_lines);
+        assert_eq!(is_complete, expected, "at {now_ms} ms");
+    }
+}
+
+/// The file survives an upgrade, and the spool silently ignores it if it cannot be parsed.
+#[test]
+fn the_format_of_the_replay_pin_file_is_stable() {
+    const STORED_PIN: &str = r#"{"end":3,"start":1}"#;
+
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("replay.json");
+    let mut spool = Spool::open(holding(config(dir.path())), Wall(0)).unwrap();
+    append_now(&mut spool, "a 1 1\n");
+    append_now(&mut spool, "b 2 2\n");
+    deliver(&mut spool, 0, Lane::Backlog, 0);
+
+    // The order of the keys is not part of the format.
+    let parse = |json: &str| serde_json::from_str::<serde_json::Value>(json).unwrap();
+    spool.begin_change(replay_all(None)).unwrap();
+    assert_eq!(parse(&std::fs::read_to_string(&path).unwrap()), parse(STORED_PIN));
+
+    drop(spool);
+    std::fs::write(&path, STORED_PIN).unwrap();
+    let spool = Spool::open(holding(config(dir.path())), Wall(0)).unwrap();
+    assert_eq!(spool.pinned(), BatchId(1)..BatchId(3));
 }
 
 #[test]
@@ -93,11 +140,13 @@ fn new_metrics_take_precedence_over_a_pinned_selection() {
     let dir = tempfile::tempdir().unwrap();
     let (mut spool, _) = held_by_two_links(dir.path(), |_| ());
     let _progress = spool.begin_change(replay_all(None)).unwrap();
+
     for number in 0..170 {
         append_now(&mut spool, &noise(number));
         spool.measure();
         maintain(&mut spool, at(0));
     }
+
     let report = spool.report().unwrap();
     assert!(report.used_bytes < report.limit_bytes, "{report:?}");
 }

@@ -6,12 +6,12 @@ use super::change::{change, verify};
 use super::faults::{append_now, noise};
 use super::hold::{deliver, holding};
 use super::*;
-use crate::leases::key_of;
 
 const RUN: Epoch = Epoch([7; 16]);
 
 fn acked(mut config: SpoolConfig) -> SpoolConfig {
-    (config.links[0].broker_queue, config.links[0].awaits_acks) = (Some("eu /queue/graphite".into()), true);
+    config.links[0].broker_queue = Some("eu /queue/graphite".into());
+    config.links[0].awaits_acks = true;
     config
 }
 
@@ -27,13 +27,9 @@ fn numbers(range: RangeInclusive<u64>) -> NumberSet {
 
 /// The broker confirms the whole backlog as message `number`.
 fn confirm(spool: &mut Spool, number: u64) {
-    for leased in spool.lease(LINK, Lane::Backlog, usize::MAX).unwrap() {
-        let rows = spool.links[0].leases.end(key_of(leased.first)).unwrap();
-        spool
-            .transact(|it| {
-                it.settle(LINK, rows, &Verdict::Retained(SendSeq { run: RUN, number }, Lane::Fresh))
-            })
-            .unwrap();
+    let outcome = Verdict::Retained(SendSeq { run: RUN, number }, Lane::Fresh);
+    for lease in spool.lease(LINK, Lane::Backlog, usize::MAX).unwrap() {
+        finish_lease(spool, LINK, lease.first, &outcome);
     }
 }
 
@@ -69,19 +65,17 @@ fn arrival(lane: Lane, number: u64) -> Acknowledgement {
 /// The queued, unacknowledged, held and unverified lines.
 fn counts(spool: &Spool) -> [i64; 4] {
     verify(spool.dir());
+
     let link = &spool.report().unwrap().links[0];
-    [
-        link.backlog.lines,
-        link.unacknowledged.lines,
-        link.held.lines,
-        link.evicted_lines + spool.unverified().unwrap().iter().map(|it| it.lines).sum::<i64>(),
-    ]
+    let unverified_lines: i64 = spool.unverified().unwrap().iter().map(|entry| entry.lines).sum();
+    [link.backlog.lines, link.unacknowledged.lines, link.held.lines, link.evicted_lines + unverified_lines]
 }
 
 #[tokio::test(start_paused = true)]
 async fn only_later_arrivals_in_the_same_lane_cause_a_resend() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = with_messages(acked(config(dir.path())), 4);
+
     hear(&mut spool, &done(1..=1), 30).await;
     hear(&mut spool, &arrival(Lane::Backlog, 5), 30).await;
     for _ in 0..2 {
@@ -89,6 +83,7 @@ async fn only_later_arrivals_in_the_same_lane_cause_a_resend() {
         hear(&mut spool, &Acknowledgement::default(), 100).await;
     }
     assert_eq!(counts(&spool), [0, 3, 0, 0]);
+
     hear(&mut spool, &Acknowledgement { pending: numbers(2..=2), ..arrival(Lane::Fresh, 4) }, 30).await;
     assert_eq!(counts(&spool), [1, 2, 0, 0]);
     assert_eq!(deliver(&mut spool, 0, Lane::Backlog, 0), "m 3 1\n");
@@ -98,10 +93,12 @@ async fn only_later_arrivals_in_the_same_lane_cause_a_resend() {
 async fn resends_back_off_across_restarts_and_never_end() {
     let dir = tempfile::tempdir().unwrap();
     drop(with_messages(acked(config(dir.path())), 1));
-    for (number, grace) in (2..).zip([14, 28, 56, 112, 120, 120, 120, 120, 120, 120, 120]) {
+
+    for (number, grace_seconds) in (2..).zip([14, 28, 56, 112, 120, 120, 120, 120, 120, 120, 120]) {
         let mut spool = Spool::open(acked(config(dir.path())), Wall(0)).unwrap();
-        hear(&mut spool, &arrival(Lane::Fresh, number), grace).await;
+        hear(&mut spool, &arrival(Lane::Fresh, number), grace_seconds).await;
         assert_eq!(counts(&spool), [0, 1, 0, 0]);
+
         hear(&mut spool, &arrival(Lane::Fresh, number), 3).await;
         assert_eq!(counts(&spool), [1, 0, 0, 0]);
         confirm(&mut spool, number);
@@ -112,6 +109,7 @@ async fn resends_back_off_across_restarts_and_never_end() {
 async fn messages_beyond_the_memory_limit_are_retained_and_block_the_watermark() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = with_messages(holding(acked(config(dir.path()))), 200);
+
     for last in [199, 200] {
         hear(&mut spool, &done(1..=last), 20).await;
         assert_eq!(counts(&spool), [0, 200 - last.cast_signed(), last.cast_signed(), 0]);
@@ -123,10 +121,11 @@ async fn messages_beyond_the_memory_limit_are_retained_and_block_the_watermark()
 #[tokio::test(start_paused = true)]
 async fn a_full_spool_evicts_acknowledged_batches_first_and_blocks_no_producer() {
     let dir = tempfile::tempdir().unwrap();
-    let small = SpoolConfig { max_size_bytes: Some(2 << 20), ..holding(acked(config(dir.path()))) };
-    let mut spool = with_messages(small, 3);
+    let config = SpoolConfig { max_size_bytes: Some(2 << 20), ..holding(acked(config(dir.path()))) };
+    let mut spool = with_messages(config, 3);
     hear(&mut spool, &done(3..=3), 2).await;
     assert_eq!(counts(&spool), [0, 2, 1, 0]);
+
     for number in 4..504 {
         ingest(&mut spool, &raw(&noise(number)).seal(0));
         confirm(&mut spool, number as u64);
@@ -143,16 +142,19 @@ async fn a_full_spool_evicts_acknowledged_batches_first_and_blocks_no_producer()
 
 #[tokio::test(start_paused = true)]
 async fn a_link_without_acks_leaves_its_messages_to_the_readers_or_sends_them_elsewhere() {
-    for (queue, queued, issued) in
+    for (queue, queued_lines, issued_seqs) in
         [(Some("eu /queue/graphite"), 0, 3), (Some("other /queue/graphite"), 3, 0), (None, 3, 0)]
     {
         let dir = tempfile::tempdir().unwrap();
-        let (mut spool, mut changed) = (with_messages(acked(config(dir.path())), 3), config(dir.path()));
-        changed.links[0].broker_queue = queue.map(Arc::from);
-        spool.reconfigure(changed, &[]).unwrap();
+        let mut spool = with_messages(acked(config(dir.path())), 3);
+
+        let mut new_config = config(dir.path());
+        new_config.links[0].broker_queue = queue.map(Arc::from);
+        spool.reconfigure(new_config, &[]).unwrap();
         hear(&mut spool, &Acknowledgement::default(), 2).await;
-        assert_eq!(counts(&spool), [queued, 0, 0, 0]);
-        assert_eq!(spool.issued("eu", &["eu /queue/graphite".to_owned()]).unwrap().0.count(), issued);
+
+        assert_eq!(counts(&spool), [queued_lines, 0, 0, 0]);
+        assert_eq!(spool.issued("eu", &["eu /queue/graphite".to_owned()]).unwrap().0.count(), issued_seqs);
     }
 }
 
@@ -160,6 +162,7 @@ async fn a_link_without_acks_leaves_its_messages_to_the_readers_or_sends_them_el
 fn the_unacknowledged_batches_of_a_corrupt_file_are_sent_again() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = with_messages(acked(config(dir.path())), 3);
+
     replace(&mut spool);
     assert_eq!((counts(&spool), spool.losses(Wall::MIN).unwrap()), ([3, 0, 0, 0], vec![]));
 }
@@ -198,9 +201,12 @@ async fn the_markers_of_format_4_survive_a_migration_and_a_downgrade() {
 
     assert_eq!(spool.downgrade(Wall(0)).unwrap(), 1);
     let db = Connection::open(dir.path().join("spool.db")).unwrap();
-    let text = |sql| db.query_row(sql, [], |row| row.get::<_, String>(0)).unwrap();
-    assert_eq!(text("SELECT group_concat(reason) FROM delivery"), "copy:9 replayed match:a.* match:b.*");
-    assert_eq!(text("PRAGMA integrity_check"), "ok");
+    let query_text = |sql| db.query_row(sql, [], |row| row.get::<_, String>(0)).unwrap();
+    assert_eq!(
+        query_text("SELECT group_concat(reason) FROM delivery"),
+        "copy:9 replayed match:a.* match:b.*"
+    );
+    assert_eq!(query_text("PRAGMA integrity_check"), "ok");
     assert_eq!(counts(&Spool::open(config(dir.path()), Wall(0)).unwrap()), [1, 0, 2, 0]);
 }
 
@@ -214,6 +220,7 @@ fn batches_that_release_0_2_0_has_deleted_are_unverified() {
 fn a_replayed_unacknowledged_batch_keeps_holding_back_the_watermark() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = with_messages(acked(config(dir.path())), 1);
+
     let action = ChangeAction::Replay {
         confirmed_ms: Wall(0)..=Wall(60_000),
         pattern: None,
@@ -240,12 +247,14 @@ fn a_dead_link_that_fills_the_spool_costs_no_unacknowledged_batch() {
         }
 
         let mut spool = with_messages(config, 10);
+        let link_set = if shares_batches { 0 } else { 1 };
         for number in 11..1000 {
             if !spool.is_full() {
-                ingest(&mut spool, &raw(&noise(number)).seal(usize::from(!shares_batches)));
+                ingest(&mut spool, &raw(&noise(number)).seal(link_set));
                 confirm(&mut spool, number as u64);
             }
         }
+
         assert!(spool.is_full());
         assert!(matches!(counts(&spool), [0, (10..), 0, 0]), "{:?}", counts(&spool));
     }
@@ -254,17 +263,18 @@ fn a_dead_link_that_fills_the_spool_costs_no_unacknowledged_batch() {
 #[test]
 fn the_limit_of_a_link_or_queue_includes_its_unacknowledged_batches() {
     const LIMIT: u64 = 1 << 20;
-    for (of_link, of_queue) in [(Some(LIMIT), None), (None, Some(LIMIT))] {
+    for (link_limit, queue_limit) in [(Some(LIMIT), None), (None, Some(LIMIT))] {
         let dir = tempfile::tempdir().unwrap();
         let mut config = SpoolConfig { max_size_bytes: Some(16 << 20), ..acked(config(dir.path())) };
-        config.links[0].max_size_bytes = of_link;
-        config.queues[0].refuse_at_bytes = of_queue;
+        config.links[0].max_size_bytes = link_limit;
+        config.queues[0].refuse_at_bytes = queue_limit;
 
         let mut spool = with_messages(config, 0);
         for number in 1..=300 {
             ingest(&mut spool, &raw(&noise(number)).seal(0));
             confirm(&mut spool, number as u64);
         }
+
         let link = &spool.report().unwrap().links[0];
         assert!(link.unacknowledged.file_bytes() <= LIMIT + 1 && link.evicted_lines > 0, "{link:?}");
         assert_eq!(link.unacknowledged_lines(), 300 * 200);
@@ -273,33 +283,41 @@ fn the_limit_of_a_link_or_queue_includes_its_unacknowledged_batches() {
 
 #[test]
 fn small_unacknowledged_batches_take_about_as_much_space_as_a_backlog() {
-    let [waiting, unacknowledged] = [false, true].map(|is_sent| {
+    let [backlog_bytes, unacked_bytes] = [false, true].map(|is_sent| {
         let dir = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).unwrap();
         let mut spool = with_messages(acked(config(dir.path())), 0);
-        let empty = spool.report().unwrap().used_bytes;
+        let empty_bytes = spool.report().unwrap().used_bytes;
+
         for number in 1..=2000 {
             append_now(&mut spool, &format!("m {number} 1\n"));
             if is_sent {
                 confirm(&mut spool, number);
             }
         }
+
         spool.compact_all();
-        spool.report().unwrap().needed_bytes() - empty
+        spool.report().unwrap().needed_bytes() - empty_bytes
     });
-    assert!((waiting..waiting * 3 / 2).contains(&unacknowledged), "{unacknowledged} and {waiting}");
+
+    assert!(
+        (backlog_bytes..backlog_bytes * 3 / 2).contains(&unacked_bytes),
+        "{unacked_bytes} and {backlog_bytes}"
+    );
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_removed_link_waits_for_its_last_acknowledgements() {
     let dir = tempfile::tempdir().unwrap();
-    let mut changed = acked(config(dir.path()));
-    let mut spool = with_messages(with_second_link(changed.clone()), 3);
+    let mut new_config = acked(config(dir.path()));
+    let mut spool = with_messages(with_second_link(new_config.clone()), 3);
     deliver(&mut spool, 1, Lane::Backlog, 0);
-    changed.links[0].name = "copy".to_owned();
-    spool.reconfigure(changed, &[]).unwrap();
+
+    new_config.links[0].name = "copy".to_owned();
+    spool.reconfigure(new_config, &[]).unwrap();
     hear(&mut spool, &Acknowledgement::default(), 5).await;
     let unsent = spool.read_unsent(spool.unsent("copy").unwrap().unwrap()).unwrap().unwrap();
     assert!(unsent.waiting.of_any_site.is_some());
+
     hear(&mut spool, &done(1..=2), 30).await;
     assert_eq!(spool.report().unwrap().waiting_lines(), 1);
 }
@@ -309,9 +327,11 @@ async fn a_requeue_skips_acknowledged_batches_and_survives_late_acknowledgements
     let dir = tempfile::tempdir().unwrap();
     let mut spool = with_messages(holding(acked(config(dir.path()))), 210);
     hear(&mut spool, &done(2..=4), 3).await;
+
     let requeue =
         Change { selection: Selection::default(), action: ChangeAction::Requeue, is_dry_run: false };
     assert_eq!(change(&mut spool, requeue)[0].lines, 207);
+
     hear(&mut spool, &done(1..=210), 20).await;
     assert_eq!(counts(&spool), [207, 0, 3, 0]);
 }

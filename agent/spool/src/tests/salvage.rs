@@ -16,7 +16,9 @@ fn line(number: usize) -> String {
 /// A spool with single-line batches queued for two links.
 fn filled(dir: &Path) -> Spool {
     let mut spool = Spool::open(two_links(dir), Wall(0)).unwrap();
-    (0..BATCHES).for_each(|number| append_now(&mut spool, &line(number)));
+    for number in 0..BATCHES {
+        append_now(&mut spool, &line(number));
+    }
     spool
 }
 
@@ -24,8 +26,8 @@ fn filled(dir: &Path) -> Spool {
 fn leased(spool: &mut Spool, link: usize) -> String {
     let mut lines = Vec::new();
     while spool.links[link].leases.has_waiting(Lane::Backlog) {
-        for leased in spool.lease(LinkIndex(link), Lane::Backlog, usize::MAX).unwrap() {
-            leased.batch.append_lines(&mut lines).unwrap();
+        for lease in spool.lease(LinkIndex(link), Lane::Backlog, usize::MAX).unwrap() {
+            lease.batch.append_lines(&mut lines).unwrap();
         }
     }
     String::from_utf8(lines).unwrap()
@@ -39,14 +41,14 @@ fn check_all_waits(spool: &mut Spool, numbers: impl Iterator<Item = usize>) {
         let lines = i64::try_from(expected.lines().count()).unwrap();
         assert_eq!((report.backlog.lines, report.dropped_lines()), (lines, 0));
     }
+
     assert_eq!(Inspection::open(&spool.config.dir).unwrap().verify().unwrap(), [""; 0]);
 }
 
 /// Leases and confirms everything queued for the first link.
 fn deliver(spool: &mut Spool) {
-    for leased in spool.lease(LINK, Lane::Backlog, usize::MAX).unwrap() {
-        let rows = spool.links[0].leases.end(leases::key_of(leased.first)).unwrap();
-        spool.transact(|transaction| transaction.settle(LINK, rows, &Verdict::Delivered)).unwrap();
+    for lease in spool.lease(LINK, Lane::Backlog, usize::MAX).unwrap() {
+        finish_lease(spool, LINK, lease.first, &Verdict::Delivered);
     }
 }
 
@@ -58,13 +60,15 @@ fn a_batch_that_was_delivered_during_a_salvage_is_not_leased_again() {
     let mut spool = filled(dir.path());
     deliver(&mut spool);
     damage_table(&spool, dir.path(), "delivery");
+
     begin_to_replace(&mut spool);
     append_now(&mut spool, &line(BATCHES));
     deliver(&mut spool);
     finish_salvage(&mut spool);
-    let old: String = (0..BATCHES).map(line).collect();
-    assert_eq!(leased(&mut spool, 0), old);
-    assert_eq!(leased(&mut spool, 1), old + &line(BATCHES));
+
+    let old_lines: String = (0..BATCHES).map(line).collect();
+    assert_eq!(leased(&mut spool, 0), old_lines);
+    assert_eq!(leased(&mut spool, 1), old_lines + &line(BATCHES));
 }
 
 #[test]
@@ -72,22 +76,25 @@ fn a_salvage_continues_after_a_crash_between_any_two_slices() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = filled(dir.path());
     begin_to_replace(&mut spool);
-    let mut starts = 0;
+
+    let mut restarts = 0;
     while !spool.records.salvages.is_empty() {
         let backlog = spool.report().unwrap().links[0].backlog.lines;
         assert_eq!(
             backlog,
-            i64::try_from(BATCHES + starts).unwrap(),
+            i64::try_from(BATCHES + restarts).unwrap(),
             "batches that are not copied yet count"
         );
+
         assert!(spool.salvage(Wall(0)).unwrap());
         drop(spool);
         spool = Spool::open(two_links(dir.path()), Wall(0)).unwrap();
-        append_now(&mut spool, &line(BATCHES + starts));
-        starts += 1;
+        append_now(&mut spool, &line(BATCHES + restarts));
+        restarts += 1;
     }
-    assert!(starts > 5, "{starts}");
-    check_all_waits(&mut spool, 0..BATCHES + starts);
+
+    assert!(restarts > 5, "{restarts}");
+    check_all_waits(&mut spool, 0..BATCHES + restarts);
 }
 
 /// The spool renames the corrupt file, then its WAL, and then moves the new file into place.
@@ -97,8 +104,9 @@ fn a_replacement_continues_after_a_crash_between_any_two_of_its_steps() {
         let dir = tempfile::tempdir().unwrap();
         let mut spool = filled(dir.path());
         begin_to_replace(&mut spool);
-        let aside = spool.records.salvages[0].path().to_owned();
+        let corrupt_path = spool.records.salvages[0].path().to_owned();
         drop(spool);
+
         // Restores the files to the state in which the crash left them.
         let path = |name: &str| dir.path().join(name);
         fs::rename(path("spool.db"), path("spool.db.replacement")).unwrap();
@@ -107,10 +115,12 @@ fn a_replacement_continues_after_a_crash_between_any_two_of_its_steps() {
             fs::write(path("spool.db-wal"), "").unwrap();
         }
         if steps == 0 {
-            fs::rename(&aside, path("spool.db")).unwrap();
+            fs::rename(&corrupt_path, path("spool.db")).unwrap();
         }
+
         let mut spool = Spool::open(two_links(dir.path()), Wall(0)).unwrap();
-        assert_eq!(spool.records.salvages.len(), usize::from(steps > 0));
+        let expected_salvages = if steps == 0 { 0 } else { 1 };
+        assert_eq!(spool.records.salvages.len(), expected_salvages);
         finish_salvage(&mut spool);
         check_all_waits(&mut spool, 0..BATCHES);
     }
@@ -125,6 +135,7 @@ fn a_corrupt_first_page_loses_no_batches() {
         let file = fs::OpenOptions::new().write(true).open(dir.join("spool.db")).unwrap();
         file.write_all_at(&[0xa5; 4096], 0).unwrap();
     };
+
     // This write changes the first page, so the WAL contains a copy of it. The copied files simulate a power failure.
     spool.db.pragma_update(None, "user_version", schema::VERSION).unwrap();
     let copy = tempfile::tempdir().unwrap();
@@ -132,6 +143,7 @@ fn a_corrupt_first_page_loses_no_batches() {
         fs::copy(dir.path().join(name), copy.path().join(name)).unwrap();
     }
     drop(spool);
+
     for (dir, salvages) in [(copy, 0), (dir, 1)] {
         damage(dir.path());
         let mut spool = Spool::open(two_links(dir.path()), Wall(0)).unwrap();
@@ -147,23 +159,29 @@ fn a_corrupt_first_page_loses_no_batches() {
 fn on_a_full_disk_a_salvage_continues_as_the_links_drain() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
-    let noise = |number| faults::noise(number);
-    (0..2000).for_each(|number| append_now(&mut spool, &noise(number)));
+    for number in 0..2000 {
+        append_now(&mut spool, &faults::noise(number));
+    }
     begin_to_replace(&mut spool);
-    let (mut delivered, mut waits) = (0, 0);
     spool.db.pragma_update(None, "max_page_count", 1000).unwrap();
+
+    let mut delivered_lines = 0;
+    let mut waits = 0;
     while !spool.records.salvages.is_empty() || spool.links[0].leases.has_waiting(Lane::Backlog) {
         while spool.salvage(Wall(0)).unwrap() {}
-        waits += usize::from(!spool.records.salvages.is_empty());
-        let leased = spool.lease(LINK, Lane::Backlog, 1 << 30).unwrap();
-        assert!(!leased.is_empty(), "no batch can be leased");
-        for leased in leased {
-            let rows = spool.links[0].leases.end(leases::key_of(leased.first)).unwrap();
-            delivered += leased.batch.lines();
-            spool.transact(|transaction| transaction.settle(LINK, rows, &Verdict::Delivered)).unwrap();
+        if !spool.records.salvages.is_empty() {
+            waits += 1;
+        }
+
+        let leases = spool.lease(LINK, Lane::Backlog, 1 << 30).unwrap();
+        assert!(!leases.is_empty(), "no batch can be leased");
+        for lease in leases {
+            delivered_lines += lease.batch.lines();
+            finish_lease(&mut spool, LINK, lease.first, &Verdict::Delivered);
         }
     }
-    assert_eq!(delivered, 2000 * 200);
+
+    assert_eq!(delivered_lines, 2000 * 200);
     assert!(waits > 1, "{waits}");
     let link = &spool.report().unwrap().links[0];
     assert_eq!((link.backlog.lines, link.delivered.lines, link.dropped_lines()), (0, 2000 * 200, 0));
@@ -174,10 +192,12 @@ fn on_a_full_disk_a_salvage_continues_as_the_links_drain() {
 fn a_loss_is_listed_even_if_the_counters_are_lost() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = filled(dir.path());
+
     spool.db.execute_batch("DELETE FROM body WHERE id = 10; DELETE FROM tally").unwrap();
     replace(&mut spool);
-    let lost: i64 = spool.losses(Wall(0)).unwrap().iter().map(|loss| loss.lines).sum();
-    assert_eq!(lost, 2, "one line for each of two links");
+
+    let lost_lines: i64 = spool.losses(Wall(0)).unwrap().iter().map(|loss| loss.lines).sum();
+    assert_eq!(lost_lines, 2, "one line for each of two links");
 }
 
 /// If the receipt never reached the sender, it may still have the batch.
@@ -187,10 +207,12 @@ fn a_batch_lost_here_is_accepted_again() {
         let dir = tempfile::tempdir().unwrap();
         let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
         spool.transact(|transaction| transaction.take(&peer_batch)).unwrap();
+
         spool.db.execute("DELETE FROM body", []).unwrap();
         replace(&mut spool);
-        for taken in [InsertOutcome::New, InsertOutcome::Duplicate] {
-            assert_eq!(spool.transact(|transaction| transaction.take(&peer_batch)).unwrap(), taken);
+
+        for expected in [InsertOutcome::New, InsertOutcome::Duplicate] {
+            assert_eq!(spool.transact(|transaction| transaction.take(&peer_batch)).unwrap(), expected);
         }
     }
 }
@@ -202,6 +224,7 @@ fn corrupt_counters_are_found_at_the_start() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
     append_now(&mut spool, "a 1 1\n");
+
     let page: u64 = spool
         .db
         .query_row("SELECT rootpage FROM sqlite_schema WHERE name = 'tally'", [], |row| row.get(0))
@@ -209,6 +232,7 @@ fn corrupt_counters_are_found_at_the_start() {
     drop(spool);
     let file = fs::File::options().write(true).open(dir.path().join("spool.db")).unwrap();
     file.write_all_at(&[0xa5; 4096], (page - 1) * 4096).unwrap();
+
     let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
     while spool.salvage(Wall(0)).unwrap() {}
     assert_eq!(spool.report().unwrap().links[0].backlog.lines, 1);
@@ -224,7 +248,9 @@ fn a_batch_lost_here_does_not_count_as_missing() {
         peer_batch.number.seq = seq;
         spool.transact(|transaction| transaction.take(&peer_batch)).unwrap();
     }
+
     spool.db.execute("DELETE FROM body WHERE id = 2", []).unwrap();
     replace(&mut spool);
+
     assert_eq!(spool.report().unwrap().missing["web"], 0);
 }

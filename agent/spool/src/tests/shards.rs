@@ -7,18 +7,16 @@ use super::change::{all_of, change, verify};
 use super::faults::two_links;
 use super::hold::{deliver, holding};
 use super::*;
-use crate::leases::key_of;
 
 /// The links of [`two_links`], as the shards of a ring.
 pub(super) fn ring(dir: &Path) -> SpoolConfig {
     let mesh =
         Topology::parse("mesh: m\nagents: { a: { forward: { graphite: { ring: [a, b] } } } }").unwrap();
+
     let mut config = two_links(dir);
-    config
-        .links
-        .iter_mut()
-        .zip(&mesh.agents[0].forward)
-        .for_each(|(link, shard)| link.ring = shard.ring.clone());
+    for (link, shard) in config.links.iter_mut().zip(&mesh.agents[0].forward) {
+        link.ring = shard.ring.clone();
+    }
     config.link_sets[0].links = vec![LINK];
     config
 }
@@ -26,19 +24,23 @@ pub(super) fn ring(dir: &Path) -> SpoolConfig {
 /// Appends this many `lines` to both link sets for each 250 ms flush interval in `rounds`. Returns the lines of one
 /// set.
 fn add(spool: &mut Spool, rounds: std::ops::Range<i64>, lines: usize) -> String {
-    let text = |round| String::from_iter((0..lines).map(|line| format!("m{line} 1 {round}\n")));
-    let append = |transaction: &mut SpoolTransaction<'_>| {
-        rounds.clone().flat_map(|round| [(round, 0), (round, 1)]).try_for_each(|(round, set)| {
+    let mut all_text = String::new();
+    let mut batches = Vec::new();
+    for round in rounds {
+        let text: String = (0..lines).map(|line| format!("m{line} 1 {round}\n")).collect();
+        for link_set in 0..2 {
             let batch = RawBatch {
                 accepted_at: Period::at(Wall(250 * round)),
                 timestamps: (round, round),
-                ..raw(&text(round))
+                ..raw(&text)
             };
-            transaction.append(&batch.seal(set))
-        })
-    };
-    spool.transact(append).unwrap();
-    rounds.map(text).collect()
+            batches.push(batch.seal(link_set));
+        }
+        all_text += &text;
+    }
+
+    append_in_one_commit(spool, batches);
+    all_text
 }
 
 fn is_empty(spool: &Spool) -> bool {
@@ -49,12 +51,13 @@ fn is_empty(spool: &Spool) -> bool {
 #[test]
 fn a_batch_that_two_shards_share_stays_for_both() {
     let dir = tempfile::tempdir().unwrap();
-    let shared = SpoolConfig { link_sets: two_links(dir.path()).link_sets, ..ring(dir.path()) };
-    let mut spool = Spool::open(holding(shared), Wall(0)).unwrap();
-    let sent = add(&mut spool, 0..20, 4);
-    assert_eq!(deliver(&mut spool, 0, Lane::Backlog, 0), sent);
+    let config = SpoolConfig { link_sets: two_links(dir.path()).link_sets, ..ring(dir.path()) };
+    let mut spool = Spool::open(holding(config), Wall(0)).unwrap();
+    let sent_text = add(&mut spool, 0..20, 4);
+
+    assert_eq!(deliver(&mut spool, 0, Lane::Backlog, 0), sent_text);
     spool.compact_all();
-    assert_eq!(deliver(&mut spool, 1, Lane::Backlog, 0).len(), 2 * sent.len());
+    assert_eq!(deliver(&mut spool, 1, Lane::Backlog, 0).len(), 2 * sent_text.len());
     assert_eq!(spool.db.query_row("SELECT count(*) FROM batch", [], |row| row.get(0)), Ok(20));
     verify(dir.path());
 }
@@ -88,27 +91,31 @@ proptest! {
     fn each_shard_gets_each_line_once(operations in prop::collection::vec(operation(), 1..40)) {
         let dir = tempfile::tempdir().unwrap();
         let mut spool = Spool::open(ring(dir.path()), Wall(0)).unwrap();
-        let (mut sent, mut arrived, mut out, mut round) = (String::new(), Vec::new(), Vec::new(), 0);
+        let mut sent_text = String::new();
+        let mut delivered_text = String::new();
+        let mut in_flight = Vec::new();
+        let mut round = 0;
+
         for operation in operations {
             match operation {
                 Operation::Add { rounds, lines } => {
-                    sent += &add(&mut spool, round..round + rounds, lines);
+                    sent_text += &add(&mut spool, round..round + rounds, lines);
                     round += rounds;
                 }
                 Operation::Compact => spool.compact_all(),
-                Operation::Lease => out.extend(spool.lease(LINK, Lane::Backlog, 2048).unwrap()),
-                Operation::Confirm | Operation::SetAside => {
-                    let Some(leased) = out.pop() else { continue };
-                    let verdict = match operation {
-                        Operation::Confirm => leased.batch.append_lines(&mut arrived).map(|_| Verdict::Delivered).unwrap(),
-                        _ => Verdict::SetAside("bad".to_owned()),
-                    };
-                    let rows = spool.links[0].leases.end(key_of(leased.first)).unwrap();
-                    spool.transact(|transaction| transaction.settle(LINK, rows, &verdict)).unwrap();
+                Operation::Lease => in_flight.extend(spool.lease(LINK, Lane::Backlog, 2048).unwrap()),
+                Operation::Confirm => {
+                    let Some(lease) = in_flight.pop() else { continue };
+                    delivered_text += &batch_text(&lease.batch);
+                    finish_lease(&mut spool, LINK, lease.first, &Verdict::Delivered);
                 }
-                Operation::GiveBack => spool.take_back(LINK, out.pop().as_slice()),
+                Operation::SetAside => {
+                    let Some(lease) = in_flight.pop() else { continue };
+                    finish_lease(&mut spool, LINK, lease.first, &Verdict::SetAside("bad".to_owned()));
+                }
+                Operation::GiveBack => spool.take_back(LINK, in_flight.pop().as_slice()),
                 Operation::Reopen => {
-                    out.clear();
+                    in_flight.clear();
                     drop(spool);
                     spool = Spool::open(ring(dir.path()), Wall(0)).unwrap();
                 }
@@ -116,12 +123,17 @@ proptest! {
             }
         }
         verify(dir.path());
-        spool.take_back(LINK, &out);
+
+        // The first shard gets its lines in any order.
+        spool.take_back(LINK, &in_flight);
         change(&mut spool, all_of("eu", ChangeAction::Retry));
-        let arrived = String::from_utf8(arrived).unwrap() + &deliver(&mut spool, 0, Lane::Backlog, 0);
-        prop_assert_eq!(arrived.len(), sent.len());
-        prop_assert!(BTreeSet::from_iter(arrived.lines()) == BTreeSet::from_iter(sent.lines()));
-        prop_assert!(deliver(&mut spool, 1, Lane::Backlog, 0) == sent);
+        delivered_text += &deliver(&mut spool, 0, Lane::Backlog, 0);
+        prop_assert_eq!(delivered_text.len(), sent_text.len());
+        let delivered_lines: BTreeSet<_> = delivered_text.lines().collect();
+        let sent_lines: BTreeSet<_> = sent_text.lines().collect();
+        prop_assert!(delivered_lines == sent_lines);
+
+        prop_assert!(deliver(&mut spool, 1, Lane::Backlog, 0) == sent_text);
         prop_assert!(is_empty(&spool));
     }
 }
@@ -131,15 +143,21 @@ fn verdicts_of_one_transaction_delete_only_their_own_batches() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = Spool::open(ring(dir.path()), Wall(0)).unwrap();
     add(&mut spool, 0..6, 4);
-    let (delivered, refused) = (Verdict::Delivered, Verdict::SetAside("no".to_owned()));
-    // The first shard has the odd rows.
-    let verdicts = [1, 3, 5, 11, 2, 4, 8].map(|row| {
-        (LinkIndex(usize::from(row % 2 == 0)), ids(row..=row), if row == 4 { &refused } else { &delivered })
+
+    let delivery = Verdict::Delivered;
+    let rejection = Verdict::SetAside("no".to_owned());
+    let outcomes = [1, 3, 5, 11, 2, 4, 8].map(|row| {
+        // The first shard has the odd rows.
+        let link = if row % 2 == 0 { LinkIndex(1) } else { LINK };
+        let outcome = if row == 4 { &rejection } else { &delivery };
+        (link, ids(row..=row), outcome)
     });
-    spool.transact(|transaction| transaction.settle_all(verdicts)).unwrap();
+    spool.transact(|transaction| transaction.settle_all(outcomes)).unwrap();
+
     for table in ["batch", "body"] {
-        let left: Vec<(i64,)> = sqlite::all_rows(&spool.db, &format!("SELECT id FROM {table}"), []).unwrap();
-        assert_eq!(left, [4, 6, 7, 9, 10, 12].map(|id| (id,)), "{table}");
+        let remaining_ids: Vec<(i64,)> =
+            sqlite::all_rows(&spool.db, &format!("SELECT id FROM {table}"), []).unwrap();
+        assert_eq!(remaining_ids, [4, 6, 7, 9, 10, 12].map(|id| (id,)), "{table}");
     }
     verify(dir.path());
 }

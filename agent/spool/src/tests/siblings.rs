@@ -5,7 +5,8 @@ use super::*;
 
 /// Returns the log lines of the agent `node` before it opens a spool in `dir`.
 fn log_of_open(dir: &Path, node: &str) -> String {
-    with_log(|| warn_of_siblings(dir, node)).1
+    let ((), log) = with_log(|| warn_of_siblings(dir, node));
+    log
 }
 
 #[test]
@@ -14,12 +15,14 @@ fn a_typo_in_the_directory_is_noticed() {
     let dir = |name: &str| parent.path().join(name);
     let mut spool = Spool::open(config(&dir("us-east")), Wall(0)).unwrap();
     append_now(&mut spool, "a 1 1\n");
+
     // The warning appears although the other spool is still open.
     for name in ["us-eats", "us_east"] {
         let log = log_of_open(&dir(name), "us-east");
-        let other = format!("other={} backlog=1", dir("us-east").display());
-        assert!(log.contains("WARN") && log.contains(&other) && log.contains("spool.dir"), "{log}");
+        let sibling_fields = format!("other={} backlog=1", dir("us-east").display());
+        assert!(log.contains("WARN") && log.contains(&sibling_fields) && log.contains("spool.dir"), "{log}");
     }
+
     drop(spool);
     assert_eq!(log_of_open(&dir("us-east"), "us-east"), "", "an existing directory causes no warning");
     assert_eq!(log_of_open(&dir("eu"), "eu"), "", "a spool of another node causes no warning");

@@ -9,7 +9,6 @@ use super::change::{all_of, verify};
 use super::hold::holding;
 use super::*;
 use crate::file::small_disk;
-use crate::leases::key_of;
 
 const KIB: u64 = 1024;
 const MAX_SIZE: u64 = 2048 * KIB;
@@ -28,6 +27,13 @@ enum Response {
     AcceptOneLine,
 }
 
+/// The number of lines that each kind of limit has dropped.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct DroppedLineCounts {
+    spool_limit: i64,
+    link_limit: i64,
+}
+
 struct Model {
     spool: Option<Spool>,
     dir: TempDir,
@@ -41,11 +47,14 @@ impl Model {
     fn new(seed: u64, adjust: impl FnOnce(SpoolConfig) -> SpoolConfig) -> Self {
         small_disk::SIZE.set(None);
         let dir = tempfile::tempdir().unwrap();
+
         let mut config =
             SpoolConfig { max_size_bytes: Some(MAX_SIZE), ..links::spool_of(dir.path(), "", LINKS) };
-        config.links.iter_mut().for_each(|link| link.fresh_first = false);
-        config.link_sets =
-            Vec::from_iter((0..4).map(|link| LinkSet { queue: 0, links: vec![LinkIndex(link)] }));
+        for link in &mut config.links {
+            link.fresh_first = false;
+        }
+        config.link_sets = (0..4).map(|link| LinkSet { queue: 0, links: vec![LinkIndex(link)] }).collect();
+
         let spool = Spool::open(adjust(config), Wall(0)).unwrap();
         Self { spool: Some(spool), dir, random: Rng::with_seed(seed), lines: 0, inherited_bytes: 0 }
     }
@@ -65,108 +74,140 @@ impl Model {
         )
     }
 
-    fn lines_in(&mut self, of: impl Fn(&LinkReport) -> Amount) -> i64 {
-        self.spool().report().unwrap().links.iter().map(|link| of(link).lines).sum()
+    fn lines_in(&mut self, select: impl Fn(&LinkReport) -> Amount) -> i64 {
+        self.spool().report().unwrap().links.iter().map(|link| select(link).lines).sum()
     }
 
-    /// Lines that the spool limit and the link limits have dropped.
-    fn dropped(&mut self) -> [i64; 2] {
-        [DropReason::SpoolLimit, DropReason::LinkLimit]
-            .map(|reason| self.lines_in(|link| link.dropped(reason)))
+    fn dropped(&mut self) -> DroppedLineCounts {
+        DroppedLineCounts {
+            spool_limit: self.lines_in(|link| link.dropped(DropReason::SpoolLimit)),
+            link_limit: self.lines_in(|link| link.dropped(DropReason::LinkLimit)),
+        }
     }
 
     /// Runs `operation` and the background work that follows, and checks the invariants.
     fn step<T>(&mut self, operation: impl FnOnce(&mut Spool) -> T) -> T {
-        let before = self.dropped();
+        let drops_before = self.dropped();
+
         let result = operation(self.spool());
         work(self.spool());
-        let (dropped, used, limits) = (self.dropped(), self.used_bytes(), self.spool().budget.limits);
-        if dropped != before && !self.spool().is_disk_full() {
+
+        self.assert_drops_were_necessary(drops_before);
+        self.assert_within_size_limit();
+        self.assert_fits_on_disk();
+        result
+    }
+
+    fn assert_drops_were_necessary(&mut self, drops_before: DroppedLineCounts) {
+        let drops = self.dropped();
+
+        if drops != drops_before && !self.spool().is_disk_full() {
             let sql = "SELECT coalesce(sum(raw_bytes), 0) FROM batch WHERE block IS NULL
                        AND id IN (SELECT batch FROM delivery WHERE state <> 1)";
             assert!(self.count(sql) < UNCOMPACTED_MAX, "compaction could have made space");
         }
-        if dropped[0] > before[0] {
+
+        if drops.spool_limit > drops_before.spool_limit {
+            let used_bytes = self.used_bytes();
+            let limits = self.spool().budget.limits;
             assert_eq!(limits.when_full, WhenFull::DropOldest);
             assert_eq!(self.lines_in(|link| link.held), 0, "eviction could have made space");
-            assert!(used + 96 * KIB > limits.close_at_bytes, "too much was dropped: {used} bytes remain");
-        }
-        if dropped[1] > before[1] {
-            let left = self.spool().backlog_bytes(LinkIndex(1)).unwrap();
             assert!(
-                Some(left + 32 * KIB) > self.spool().config.links[1].max_size_bytes,
-                "{left} bytes remain"
+                used_bytes + 96 * KIB > limits.close_at_bytes,
+                "too much was dropped: {used_bytes} bytes remain"
             );
         }
-        self.inherited_bytes = self.inherited_bytes.min(used + limits.margin_bytes());
+
+        if drops.link_limit > drops_before.link_limit {
+            let backlog_bytes = self.spool().backlog_bytes(LinkIndex(1)).unwrap();
+            if let Some(limit_bytes) = self.spool().config.links[1].max_size_bytes {
+                assert!(backlog_bytes + 32 * KIB > limit_bytes, "{backlog_bytes} bytes remain");
+            }
+        }
+    }
+
+    /// A spool whose limit was lowered may exceed the limit, but must not grow.
+    fn assert_within_size_limit(&mut self) {
+        let used_bytes = self.used_bytes();
+        let limits = self.spool().budget.limits;
+        self.inherited_bytes = self.inherited_bytes.min(used_bytes + limits.margin_bytes());
+
         let bound = self.inherited_bytes.max(limits.max_size_bytes) + limits.max_size_bytes / 8;
-        assert!(used <= bound, "{used} bytes in use: {:?}", self.spool().budget);
-        let reserve = std::fs::metadata(self.dir.path().join("spool.reserve")).map_or(0, |file| file.len());
-        let on_disk = small_disk::used_bytes(self.dir.path()) - reserve;
+        assert!(used_bytes <= bound, "{used_bytes} bytes in use: {:?}", self.spool().budget);
+    }
+
+    fn assert_fits_on_disk(&mut self) {
+        let Some(disk_bytes) = small_disk::SIZE.get() else { return };
+
+        let reserve_bytes =
+            std::fs::metadata(self.dir.path().join("spool.reserve")).map_or(0, |file| file.len());
+        let used_bytes = small_disk::used_bytes(self.dir.path()) - reserve_bytes;
         assert!(
-            small_disk::SIZE.get().is_none_or(|size| on_disk <= size),
-            "{on_disk} of {:?} bytes used, without the reserve: {:?}",
-            small_disk::SIZE.get(),
+            used_bytes <= disk_bytes,
+            "{used_bytes} of {disk_bytes} bytes used, without the reserve: {:?}",
             self.spool().budget
         );
-        result
     }
 
     /// A batch of counters that are reported every ten seconds.
     fn batch(&mut self, lines: usize) -> Sealed {
         let mut text = String::new();
         for line in self.lines..self.lines + lines {
-            let (series, round) = (line % SERIES, line / SERIES);
+            let series = line % SERIES;
+            let round = line / SERIES;
             let value = series * 7_777_777_777_777 + round * 100_000_000 + self.random.usize(..100_000_000);
-            writeln!(
-                text,
-                "web{}.if{}.octets {value} {}",
-                series / 9,
-                series % 9,
-                1_700_000_000 + 10 * round
-            )
-            .unwrap();
+            let timestamp = 1_700_000_000 + 10 * round;
+            writeln!(text, "web{}.if{}.octets {value} {timestamp}", series / 9, series % 9).unwrap();
         }
+
         self.lines += lines;
         raw(&text).seal(0)
     }
 
     /// Commits 3,000 lines as the spool thread would. Returns false if the spool applies backpressure.
     fn ingest(&mut self, batch_lines: usize) -> bool {
-        if !self.spool().is_full() && self.spool().claim_growth().is_err() {
-            self.step(Spool::give_up_reserve);
+        if !self.spool().is_full() {
+            let preallocation = self.spool().claim_growth();
+            if preallocation.is_err() {
+                self.step(Spool::give_up_reserve);
+            }
         }
         if self.spool().is_full() {
             return false;
         }
-        let group = Vec::from_iter((0..3000 / batch_lines).map(|_| self.batch(batch_lines)));
-        self.step(|spool| {
-            spool.transact(|it| group.iter().try_for_each(|sealed| it.append(sealed))).unwrap()
-        });
+
+        let batches: Vec<_> = (0..3000 / batch_lines).map(|_| self.batch(batch_lines)).collect();
+        self.step(|spool| append_in_one_commit(spool, batches));
         true
     }
 
     /// Ingests until the spool blocks or drops.
     fn fill(&mut self, batch_lines: usize) {
-        let [before, _] = self.dropped();
-        while self.ingest(batch_lines) && self.dropped()[0] == before {}
+        let drops_before = self.dropped().spool_limit;
+        while self.ingest(batch_lines) {
+            if self.dropped().spool_limit != drops_before {
+                break;
+            }
+        }
     }
 
     /// Sends some of the backlog of `link`. Returns false if it has none.
     fn deliver(&mut self, link: usize, response: Response) -> bool {
         self.step(|spool| {
             let has_backlog = spool.links[link].leases.has_waiting(Lane::Backlog);
-            for leased in spool.lease(LinkIndex(link), Lane::Backlog, 512 * 1024).unwrap() {
-                let (mut lines, reason) = (Vec::new(), "no".to_owned());
-                leased.batch.append_lines(&mut lines).unwrap();
-                let left = lines.split_off(memchr::memchr(b'\n', &lines).unwrap() + 1).into();
-                let verdict = match response {
+            for lease in spool.lease(LinkIndex(link), Lane::Backlog, 512 * 1024).unwrap() {
+                let mut lines = Vec::new();
+                lease.batch.append_lines(&mut lines).unwrap();
+                let first_line_end = memchr::memchr(b'\n', &lines).unwrap() + 1;
+                let other_lines = lines.split_off(first_line_end).into();
+
+                let reason = "no".to_owned();
+                let outcome = match response {
                     Response::Accept => Verdict::Delivered,
                     Response::Reject => Verdict::SetAside(reason),
-                    Response::AcceptOneLine => Verdict::TakenInPart { left, reason },
+                    Response::AcceptOneLine => Verdict::TakenInPart { left: other_lines, reason },
                 };
-                let rows = spool.links[link].leases.end(key_of(leased.first)).unwrap();
-                spool.transact(|it| it.settle(LinkIndex(link), rows, &verdict)).unwrap();
+                finish_lease(spool, LinkIndex(link), lease.first, &outcome);
             }
             has_backlog
         })
@@ -177,7 +218,7 @@ impl Model {
         println!("{}", change.action);
         let mut progress = self.spool().begin_change(change).unwrap();
         while self.step(|spool| spool.change_slice(&mut progress, Wall(0)).unwrap()) {}
-        progress.into_touched().is_ok_and(|touched| touched.iter().all(|it| !it.is_unfinished))
+        progress.into_touched().is_ok_and(|summaries| summaries.iter().all(|summary| !summary.is_unfinished))
     }
 
     fn move_to(&mut self, target: &str) -> bool {
@@ -192,27 +233,44 @@ impl Model {
 
     /// Another program takes all but `free_bytes` of the disk.
     fn fill_disk(&mut self, free_bytes: u64) {
-        small_disk::SIZE
-            .set(small_disk::SIZE.get().or(Some(small_disk::used_bytes(self.dir.path()) + free_bytes)));
+        if small_disk::SIZE.get().is_none() {
+            let used_bytes = small_disk::used_bytes(self.dir.path());
+            small_disk::SIZE.set(Some(used_bytes + free_bytes));
+        }
     }
 
     fn tick(&mut self, seconds: usize) {
-        (0..seconds).for_each(|_| self.step(|spool| spool.tick(at(0), || false).unwrap()));
+        for _ in 0..seconds {
+            self.step(|spool| spool.tick(at(0), || false).unwrap());
+        }
     }
 
     fn random_operation(&mut self) {
         let mut random = self.random.fork();
-        let (batch_lines, times) = (random.choice(BATCH_LINES).unwrap(), random.usize(1..20));
-        let mut deliver = |link, response| (0..times).for_each(|_| _ = self.deliver(link, response));
+        let batch_lines = random.choice(BATCH_LINES).unwrap();
+        let times = random.usize(1..20);
+        let mut deliver = |link, response| {
+            for _ in 0..times {
+                self.deliver(link, response);
+            }
+        };
+
         match random.u8(..20) {
             0..3 => deliver(0, Response::Accept),
             3..5 => deliver(random.usize(1..4), Response::Accept),
             5 => deliver(0, Response::Reject),
             6 => deliver(0, Response::AcceptOneLine),
-            7..9 => (0..times).for_each(|_| _ = self.ingest(batch_lines)),
+            7..9 => {
+                for _ in 0..times {
+                    self.ingest(batch_lines);
+                }
+            }
             9 => self.fill(batch_lines),
             10 => self.tick(times),
-            11 => _ = self.command(replay_space::replay_all(random.bool().then_some("web1*.**"))),
+            11 => {
+                let pattern = if random.bool() { Some("web1*.**") } else { None };
+                self.command(replay_space::replay_all(pattern));
+            }
             12 => _ = self.move_to("graphite"),
             13 => _ = self.move_to("b"),
             14 => _ = self.command(all_of("a", ChangeAction::Retry)),
@@ -234,11 +292,17 @@ impl Model {
     fn drain(mut self) {
         loop {
             let is_moved = self.move_to("graphite");
-            if (1..4).filter(|&link| self.deliver(link, Response::Accept)).count() == 0 {
+
+            let mut had_backlog = false;
+            for link in 1..4 {
+                had_backlog |= self.deliver(link, Response::Accept);
+            }
+            if !had_backlog {
                 assert!(is_moved, "the move is stuck: {:?}", self.spool().budget);
                 break;
             }
         }
+
         assert_eq!(self.lines_in(|link| link.backlog.plus(link.aside)), 0);
         verify(self.dir.path());
     }
@@ -251,23 +315,44 @@ fn dropping(config: SpoolConfig) -> SpoolConfig {
 /// The low bits of the seed select the configuration.
 fn run(seed: u64) {
     println!("seed {seed}");
+    let drops_oldest = seed & 1 == 0;
+    let holds_batches = seed & 2 == 0;
+    let sends_to_both_links = seed & 4 != 0;
+    let has_link_limit = seed & 8 != 0;
+
     let mut model = Model::new(seed, |mut config| {
-        config.link_sets[0].links.extend((seed & 4 != 0).then_some(LinkIndex(1)));
-        config.links[1].max_size_bytes = (seed & 8 != 0).then_some(MAX_SIZE / 2);
-        let config = if seed & 1 == 0 { dropping(config) } else { config };
-        if seed & 2 == 0 { holding(config) } else { config }
+        if sends_to_both_links {
+            config.link_sets[0].links.push(LinkIndex(1));
+        }
+        if has_link_limit {
+            config.links[1].max_size_bytes = Some(MAX_SIZE / 2);
+        }
+        if drops_oldest {
+            config = dropping(config);
+        }
+        if holds_batches {
+            config = holding(config);
+        }
+        config
     });
+
     let batch_lines = model.random.choice(BATCH_LINES).unwrap();
     model.fill(batch_lines);
-    (0..25).for_each(|_| model.random_operation());
+    for _ in 0..25 {
+        model.random_operation();
+    }
     model.drain();
 }
 
 #[test]
 fn random_operations_keep_the_budget() {
-    match std::env::var("PACKETBOAT_SEED") {
-        Ok(seed) => run(seed.parse().unwrap()),
-        Err(_) => (0..crate::cases::scaled(16).into()).for_each(run),
+    if let Ok(seed) = std::env::var("PACKETBOAT_SEED") {
+        run(seed.parse().unwrap());
+        return;
+    }
+
+    for seed in 0..crate::cases::scaled(16) {
+        run(seed.into());
     }
 }
 
@@ -278,25 +363,32 @@ fn a_lower_limit_drops_about_what_an_inspection_predicts() {
         model.ingest(10);
         model.spool().compact_all();
     }
-    let (usage, limits) = (
-        Inspection::open_own(model.dir.path()).unwrap().usage().unwrap(),
-        SpoolLimits::of_size(MAX_SIZE / 2, WhenFull::DropOldest),
-    );
-    let predicted = model.lines as u64 * limits.excess_bytes(usage) / limits.needed_bytes(usage);
+
+    let usage = Inspection::open_own(model.dir.path()).unwrap().usage().unwrap();
+    let limits = SpoolLimits::of_size(MAX_SIZE / 2, WhenFull::DropOldest);
+    let prediction = model.lines as u64 * limits.excess_bytes(usage) / limits.needed_bytes(usage);
+
     model.reload(MAX_SIZE / 2);
-    let fresh = model.batch(1);
-    model.step(|spool| ingest(spool, &fresh));
-    let dropped = model.dropped()[0].unsigned_abs();
-    assert!(dropped.abs_diff(predicted) < predicted / 5, "{dropped} dropped, {predicted} predicted");
+    let fresh_batch = model.batch(1);
+    model.step(|spool| ingest(spool, &fresh_batch));
+
+    let dropped_lines = model.dropped().spool_limit.unsigned_abs();
+    assert!(
+        dropped_lines.abs_diff(prediction) < prediction / 5,
+        "{dropped_lines} dropped, {prediction} predicted"
+    );
 }
 
 #[test]
 #[ignore = "slow; tests/run includes it"]
 fn a_move_into_a_ring_drains_a_full_disk_without_using_up_the_reserve() {
     let mut model = Model::new(0, |config| SpoolConfig { max_size_bytes: Some(4 * MAX_SIZE), ..config });
-    (0..60).for_each(|_| _ = model.ingest(1000));
+    for _ in 0..60 {
+        model.ingest(1000);
+    }
     model.tick(12);
     model.fill_disk(0);
+
     assert!(!model.move_to("graphite"), "the move waits for the shards");
     model.drain();
 }
@@ -307,10 +399,13 @@ fn held_batches_are_compacted_like_a_backlog() {
         let mut model = Model::new(0, holding);
         for _ in 0..6 {
             model.ingest(1000);
-            while is_delivered && model.deliver(0, Response::Accept) {}
+            if is_delivered {
+                while model.deliver(0, Response::Accept) {}
+            }
         }
         model.tick(12);
         model.count("SELECT count(*) FROM batch WHERE block IS NOT NULL")
     });
+
     assert_eq!([backlog, held], [18; 2]);
 }

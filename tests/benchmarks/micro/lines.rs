@@ -24,8 +24,10 @@ const METRICS: [&str; 8] = [
 pub(crate) fn usual(count: usize) -> Vec<u8> {
     let mut lines = Vec::new();
     let mut rng = Rng::with_seed(1);
+
     for number in 0..count {
-        let (host, metric) = (number / METRICS.len(), METRICS[number % METRICS.len()]);
+        let host = number / METRICS.len();
+        let metric = METRICS[number % METRICS.len()];
         let value = match number % METRICS.len() {
             0..=2 => format!("{}.{:03}", rng.u32(..100), rng.u32(..1000)),
             3 | 4 => (4_000_000_000 + number * 7_919_000 + rng.usize(..10_000)).to_string(),
@@ -35,6 +37,7 @@ pub(crate) fn usual(count: usize) -> Vec<u8> {
         writeln!(lines, "bench.host{host:04}.{metric}.c{number:06} {value} 1700000000")
             .expect("a Vec takes it");
     }
+
     lines
 }
 
@@ -55,6 +58,7 @@ pub(crate) fn odd(count: usize) -> Vec<u8> {
             8 => format!("{name} 17.5 1700000000 "),
             _ => format!("{name} inf 1700000000"),
         };
+
         lines.extend_from_slice(line.as_bytes());
         lines.push(b'\n');
     }
@@ -65,6 +69,7 @@ pub(crate) fn odd(count: usize) -> Vec<u8> {
 pub(crate) fn sends(lines_per_send: usize) -> Vec<u8> {
     let lines = usual(BATCH_LINES);
     let lines: Vec<&[u8]> = lines.split_inclusive(|&byte| byte == b'\n').collect();
+
     let mut bytes = Vec::new();
     for (number, body) in lines.chunks(lines_per_send).enumerate() {
         let body = body.concat();
@@ -72,6 +77,7 @@ pub(crate) fn sends(lines_per_send: usize) -> Vec<u8> {
         let head = format!(
             "SEND\ndestination:{QUEUE}\npersistent:true\nreceipt:{number}\ncontent-length:{length}\n\n"
         );
+
         bytes.extend_from_slice(head.as_bytes());
         bytes.extend_from_slice(&body);
         bytes.push(0);

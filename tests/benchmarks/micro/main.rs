@@ -42,8 +42,13 @@ use crate::workloads::{ALL, Work, Workload};
 fn main() {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
+
     match arguments[..] {
-        ["names"] => ALL.iter().for_each(|workload| println!("{workload} {}", workload.lines)),
+        ["names"] => {
+            for workload in &ALL {
+                println!("{workload} {}", workload.lines);
+            }
+        }
         ["once", name] => {
             let workload = ALL.iter().find(|workload| workload.name == name).expect("one of `micro names`");
             measured(&mut workload.prepared());

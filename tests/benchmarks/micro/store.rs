@@ -31,6 +31,7 @@ impl Store {
         let sealed = (0..BATCHES).map(|_| batch().seal(0)).collect();
         let (spool, dir) = spool();
         let mut store = Self { spool, sealed, _dir: dir };
+
         store.store();
         let leased = store.lease();
         store.confirm(&leased);
@@ -40,10 +41,10 @@ impl Store {
     /// Commits all batches and returns their number of lines.
     pub(crate) fn commit(&mut self) -> usize {
         let sealed = &self.sealed;
-        let committed = self
+        let result = self
             .spool
             .transact(|transaction| sealed.iter().try_for_each(|sealed| transaction.append(sealed)));
-        committed.expect("the commit");
+        result.expect("the commit");
         sealed.len() * BATCH_LINES
     }
 
@@ -60,26 +61,26 @@ impl Store {
 
     /// Leases all queued batches.
     pub(crate) fn lease(&mut self) -> Vec<LeasedBatch> {
-        let mut all = Vec::new();
+        let mut batches = Vec::new();
         loop {
-            let leased = self
+            let next_batches = self
                 .spool
                 .lease(LinkIndex::FIRST, forwarder::Lane::Backlog, READ_AHEAD_BYTES)
                 .expect("what was committed");
-            if leased.is_empty() {
-                return all;
+            if next_batches.is_empty() {
+                return batches;
             }
-            all.extend(leased);
+            batches.extend(next_batches);
         }
     }
 
     /// Confirms these leases in one transaction.
     pub(crate) fn confirm(&mut self, leased: &[LeasedBatch]) {
         let rows = || leased.iter().map(|leased| leased.first..=leased.last);
-        let settled = self.spool.transact(|transaction| {
+        let result = self.spool.transact(|transaction| {
             rows().try_for_each(|rows| transaction.settle(LinkIndex::FIRST, rows, &Verdict::Delivered))
         });
-        settled.expect("the commit");
+        result.expect("the commit");
     }
 }
 
@@ -117,6 +118,7 @@ fn spool() -> (Spool, TempDir) {
         when_full: WhenFull::Refuse,
         is_from_file: false,
     };
+
     (Spool::open(config, Clock::system().now()).expect("a spool"), dir)
 }
 
@@ -128,13 +130,16 @@ mod tests {
     fn committed_batches_are_leased_and_deleted_on_confirmation() {
         let mut store = Store::used();
         let backlog = |store: &Store| store.spool.report().unwrap().links[0].backlog;
+
         assert_eq!(store.commit(), BATCHES * BATCH_LINES);
         assert_eq!(backlog(&store).lines, 32_000);
+
         let leased = store.lease();
         assert_eq!(leased.len(), BATCHES, "a full batch shares no lease");
         let mut lines = Vec::new();
         leased[7].batch.append_lines(&mut lines).unwrap();
         assert_eq!(lines, batch().raw);
+
         store.confirm(&leased);
         assert_eq!(backlog(&store).lines, 0);
     }

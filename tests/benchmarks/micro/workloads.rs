@@ -84,11 +84,16 @@ fn checking(body: Vec<u8>) -> Work {
 
 /// Applies 49 rules that match nothing, followed by the `last` rule.
 fn ruling(last: &str) -> Work {
-    let idle: Vec<_> = (0..49).map(|number| format!("{{ drop: bench.*.debug{number}.** }}")).collect();
-    let text = format!("mesh: m\nagents: {{ a: {{ rules: [{}, {last}] }} }}", idle.join(", "));
-    let rules = Rules::new(&Topology::parse(&text).expect("a topology").agents[0].rules);
+    let unmatched_rules: Vec<_> =
+        (0..49).map(|number| format!("{{ drop: bench.*.debug{number}.** }}")).collect();
+    let yaml = format!("mesh: m\nagents: {{ a: {{ rules: [{}, {last}] }} }}", unmatched_rules.join(", "));
+    let rules = Rules::new(&Topology::parse(&yaml).expect("a topology").agents[0].rules);
+
     let mut batches = [Checked::default(), Checked::default()];
-    batches.iter_mut().for_each(|checked| check(&lines::usual(BATCH_LINES), 0, checked));
+    for batch in &mut batches {
+        check(&lines::usual(BATCH_LINES), 0, batch);
+    }
+
     let mut batches = batches.into_iter();
     again(move || {
         let mut checked = batches.next().expect("it is done twice");
@@ -99,12 +104,14 @@ fn ruling(last: &str) -> Work {
 }
 
 fn decoding(lines_per_send: usize) -> Work {
-    let (mut probe, bytes) = (probe(), lines::sends(lines_per_send));
+    let mut probe = probe();
+    let bytes = lines::sends(lines_per_send);
     again(move || probe.decode(&bytes) * lines_per_send)
 }
 
 fn session(lines_per_send: usize) -> Work {
-    let (mut probe, bytes) = (probe(), lines::sends(lines_per_send));
+    let mut probe = probe();
+    let bytes = lines::sends(lines_per_send);
     again(move || {
         let (lines, receipt_bytes) = probe.take(&bytes);
         assert!(receipt_bytes > 0);
@@ -124,31 +131,34 @@ fn again(mut work: impl FnMut() -> usize + 'static) -> Work {
 
 /// Ingests one line for each of `series` series. The first `known` series have been seen before.
 fn intake(known: usize, series: usize) -> Work {
-    let (spool, kept) = store::handle();
+    let (spool, spool_guard) = store::handle();
     let metrics = Arc::new(Metrics::new().expect("metrics"));
     let intake = Intake::new(Router::to_one_link(), spool, metrics, Clock::system(), None);
-    let from = Sender { input: Input::Stomp, peer: "192.0.2.1".into() };
+    let sender = Sender { input: Input::Stomp, peer: "192.0.2.1".into() };
+
     let checked = |count| {
         let mut checked = Checked::default();
         check(&lines::usual(count), 0, &mut checked);
         checked
     };
-    let take = move |checked: &mut Checked| {
+    let ingest = move |checked: &mut Checked| {
         let lines = checked.count() as usize;
-        let pending = intake.take(&from, DEFAULT_QUEUE, checked).now_or_never();
+        let pending = intake.take(&sender, DEFAULT_QUEUE, checked).now_or_never();
         black_box(pending.expect("it does not wait while no batch is full"));
         lines
     };
-    take(&mut checked(known));
+
+    ingest(&mut checked(known));
     let mut checked = checked(series);
     Box::new(move || {
-        let _kept = &kept;
-        take(&mut checked)
+        let _spool_guard = &spool_guard;
+        ingest(&mut checked)
     })
 }
 
 fn sealing() -> Work {
     black_box(store::batch().seal(0));
+
     let mut batch = Some(store::batch());
     Box::new(move || {
         let batch = batch.take().expect("it is done once");
@@ -173,15 +183,20 @@ fn encoding(form: Encoding, commit: fn(&mut Store)) -> Work {
     let mut store = Store::used();
     commit(&mut store);
     let mut leased = store.lease();
+
     // Use a fixed epoch, because the instruction count for formatting a random epoch depends on its digits.
-    let labels = leased.iter_mut().filter_map(|leased| leased.batch.label.as_mut());
-    labels.for_each(|label| label.epoch = Epoch([0xab; 16]));
+    for lease in &mut leased {
+        if let Some(origin) = &mut lease.batch.label {
+            origin.epoch = Epoch([0xab; 16]);
+        }
+    }
+
     again(move || {
-        let encoded = leased.iter().map(|leased| {
+        let line_counts = leased.iter().map(|leased| {
             black_box(wire::encode(&leased.batch, "micro", "micro", form).expect("what was sealed"));
             store::lines(leased)
         });
-        encoded.sum()
+        line_counts.sum()
     })
 }
 

@@ -5,12 +5,15 @@ use std::net::{Shutdown, SocketAddr};
 use std::time::Instant;
 
 use anyhow::{Context as _, Result, bail, ensure};
-use memchr::{memchr, memchr_iter, memmem};
+use memchr::{memchr, memmem};
 
+use crate::lines::count_body_lines;
 use crate::producer::{Sent, connect, open_session};
 
-/// The maximum number of unacknowledged messages. The client sends a cumulative ACK after each quarter of this window.
+/// The maximum number of unacknowledged messages.
 const PREFETCH: usize = 256;
+/// The client sends a cumulative ACK after each quarter of the prefetch window.
+const MESSAGES_PER_ACK: usize = PREFETCH / 4;
 const READ_BYTES: usize = 1024 * 1024;
 
 /// Consumes messages until `lines` lines have arrived. The elapsed time runs from the first message to the
@@ -19,42 +22,50 @@ pub(crate) fn consume(broker: SocketAddr, queue: &str, lines: u64) -> Result<Sen
     let mut connection = connect(broker)?;
     open_session(&mut connection)?;
     write!(connection, "SUBSCRIBE\nid:0\ndestination:{queue}\nack:client\nprefetch-count:{PREFETCH}\n\n\0")?;
-    let (mut buffer, mut filled) = (vec![0; 4 * READ_BYTES], 0);
-    let (mut messages, mut came, mut first) = (0, 0, None);
-    while came < lines {
+
+    let mut buffer = vec![0; 4 * READ_BYTES];
+    let mut filled = 0;
+    let mut messages = 0;
+    let mut received_lines = 0;
+    let mut first_message_at = None;
+    while received_lines < lines {
         ensure!(filled < buffer.len(), "a message is too large");
         let read = connection.read(&mut buffer[filled..]).context("no message")?;
         ensure!(read > 0, "the broker closed the session");
         filled += read;
-        let mut used = 0;
+
+        let mut parsed_bytes = 0;
         let mut acks = Vec::new();
-        while let Some(Frame { head, body, length }) = frame(&buffer[used..filled])? {
+        while let Some(Frame { head, body, length }) = frame(&buffer[parsed_bytes..filled])? {
             ensure!(
                 head.starts_with(b"MESSAGE\n"),
                 "a MESSAGE was due, but there came {}",
                 head.escape_ascii()
             );
             messages += 1;
-            let has_open_end = body.last().is_some_and(|&byte| byte != b'\n');
-            came += memchr_iter(b'\n', body).count() as u64 + u64::from(has_open_end);
-            if messages % (PREFETCH / 4) == 0 || came >= lines {
+            received_lines += count_body_lines(body);
+
+            if messages % MESSAGES_PER_ACK == 0 || received_lines >= lines {
                 let id = header(head, b"\nack:").context("a MESSAGE without an ack")?;
                 acks.extend_from_slice(b"ACK\nid:");
                 acks.extend_from_slice(id);
                 acks.extend_from_slice(b"\n\n\0");
             }
-            used += length;
+            parsed_bytes += length;
         }
-        if used > 0 {
-            first.get_or_insert_with(Instant::now);
+
+        if parsed_bytes > 0 {
+            first_message_at.get_or_insert_with(Instant::now);
         }
-        buffer.copy_within(used..filled, 0);
-        filled -= used;
+        buffer.copy_within(parsed_bytes..filled, 0);
+        filled -= parsed_bytes;
         connection.write_all(&acks)?;
     }
-    let elapsed = first.map_or_else(Default::default, |first| first.elapsed());
+
+    let elapsed =
+        first_message_at.map_or_else(Default::default, |first_message_at| first_message_at.elapsed());
     leave(&mut connection, &mut buffer[..READ_BYTES])?;
-    Ok(Sent { lines: came, elapsed, cpu_seconds: 0.0 })
+    Ok(Sent { lines: received_lines, elapsed, cpu_seconds: 0.0 })
 }
 
 /// Consumes and discards all `lines` lines of a queue.
@@ -65,14 +76,16 @@ pub(crate) fn empty(broker: SocketAddr, queue: &str, lines: u64) -> Result<()> {
 /// Sends DISCONNECT and waits for its receipt, which confirms that the broker has processed the last ACK.
 fn leave(connection: &mut std::net::TcpStream, buffer: &mut [u8]) -> Result<()> {
     connection.write_all(b"DISCONNECT\nreceipt:bye\n\n\0")?;
-    let mut said = Vec::new();
-    while memmem::find(&said, b"receipt-id:bye").is_none() {
+
+    let mut response = Vec::new();
+    while memmem::find(&response, b"receipt-id:bye").is_none() {
         let read = connection.read(buffer).context("no receipt for DISCONNECT")?;
         if read == 0 {
             bail!("the broker closed the session before its receipt");
         }
-        said.extend_from_slice(&buffer[..read]);
+        response.extend_from_slice(&buffer[..read]);
     }
+
     // The broker may have closed the connection already.
     connection.shutdown(Shutdown::Both).ok();
     Ok(())
@@ -87,17 +100,24 @@ struct Frame<'a> {
 
 /// The first frame in `bytes`, or `None` while it is incomplete.
 fn frame(bytes: &[u8]) -> Result<Option<Frame<'_>>> {
-    let blank = bytes.iter().take_while(|&&byte| byte == b'\n' || byte == b'\r').count();
-    let Some(head_end) = memmem::find(&bytes[blank..], b"\n\n") else { return Ok(None) };
-    let head = &bytes[blank..blank + head_end + 1];
-    let body = &bytes[blank + head_end + 2..];
-    let length = match header(head, b"\ncontent-length:") {
+    let head_start = bytes.iter().take_while(|&&byte| byte == b'\n' || byte == b'\r').count();
+    let Some(head_length) = memmem::find(&bytes[head_start..], b"\n\n") else { return Ok(None) };
+    let head = &bytes[head_start..head_start + head_length + 1];
+
+    let body_start = head_start + head_length + 2;
+    let rest = &bytes[body_start..];
+    let body_length = match header(head, b"\ncontent-length:") {
         Some(length) => Some(std::str::from_utf8(length)?.parse::<usize>()?),
-        None => memchr(0, body),
+        None => memchr(0, rest),
     };
-    let whole = length.filter(|&length| body.len() > length);
-    let taken = blank + head_end + 2;
-    Ok(whole.map(|length| Frame { head, body: &body[..length], length: taken + length + 1 }))
+
+    match body_length {
+        // The frame is complete once the NUL after its body has arrived.
+        Some(length) if rest.len() > length => {
+            Ok(Some(Frame { head, body: &rest[..length], length: body_start + length + 1 }))
+        }
+        _ => Ok(None),
+    }
 }
 
 /// The value of a header, still escaped.

@@ -18,16 +18,19 @@ pub(crate) fn measure(payload: &Payload, lines: usize) -> Result<Sent> {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).context("no port for the reader")?;
     let address = listener.local_addr()?;
     let reader = thread::spawn(move || count_lines(&listener));
+
     let mut sent = producer::plaintext(address, payload, lines)?;
     let (counted, cpu_seconds) = reader.join().map_err(|_| anyhow!("the reader panicked"))??;
     ensure!(counted == sent.lines, "the reader counted {counted} of {} lines", sent.lines);
+
     sent.cpu_seconds = cpu_seconds;
     Ok(sent)
 }
 
 fn count_lines(listener: &TcpListener) -> Result<(u64, f64)> {
     let (mut connection, _) = listener.accept()?;
-    let (mut buffer, mut lines) = (vec![0; READ_BYTES], 0);
+    let mut buffer = vec![0; READ_BYTES];
+    let mut lines = 0;
     loop {
         match connection.read(&mut buffer)? {
             0 => return Ok((lines, cpu_seconds_of_this_thread()?)),

@@ -32,7 +32,9 @@ impl Graphite {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).context("no port for a Graphite")?;
         let graphite =
             Self { address: listener.local_addr()?, counts: Arc::default(), stopped: Arc::default() };
-        let (counts, stopped) = (Arc::clone(&graphite.counts), Arc::clone(&graphite.stopped));
+
+        let counts = Arc::clone(&graphite.counts);
+        let stopped = Arc::clone(&graphite.stopped);
         thread::spawn(move || {
             for connection in listener.incoming().take_while(|_| !stopped.load(Ordering::SeqCst)).flatten() {
                 let counts = Arc::clone(&counts);
@@ -40,6 +42,7 @@ impl Graphite {
                 thread::spawn(move || count(connection, &counts).ok());
             }
         });
+
         Ok(graphite)
     }
 
@@ -53,8 +56,12 @@ impl Graphite {
             let counts = self.counts.lock().unwrap_or_else(PoisonError::into_inner);
             when(counts.lines >= lines, format!("{} of {lines}", counts.lines))
         });
+
         let counts = self.counts.lock().unwrap_or_else(PoisonError::into_inner);
-        counts.last.zip(counts.first).map_or(Duration::ZERO, |(last, first)| last - first)
+        match (counts.first, counts.last) {
+            (Some(first), Some(last)) => last - first,
+            _ => Duration::ZERO,
+        }
     }
 }
 
@@ -73,6 +80,7 @@ fn count(mut connection: TcpStream, counts: &Mutex<Counts>) -> Result<()> {
         if read == 0 {
             return Ok(());
         }
+
         let lines = memchr::memchr_iter(b'\n', &buffer[..read]).count() as u64;
         let mut counts = counts.lock().unwrap_or_else(PoisonError::into_inner);
         let now = Instant::now();

@@ -51,7 +51,7 @@ const SERIES: usize = HOSTS * METRICS.len();
 /// A name ends in the number of its series.
 const SERIES_DIGITS: usize = 6;
 
-/// Bytes that are written in pieces. Each piece consists of whole messages, or of whole lines in plaintext.
+/// Bytes that are written in chunks. Each chunk consists of whole messages, or of whole lines in plaintext.
 #[derive(Debug)]
 pub(crate) struct Payload {
     bytes: Vec<u8>,
@@ -79,12 +79,12 @@ impl Payload {
 
     /// As [`Payload::stomp`], to the queue of a broker.
     pub(crate) fn stomp_to(queue: &str, lines: usize, lines_per_message: usize) -> Self {
-        Self::new(lines_per_message, lines / lines_per_message, |number, into| {
+        Self::new(lines_per_message, lines / lines_per_message, |number, buffer| {
             let mut body = Vec::new();
             for line in number * lines_per_message..(number + 1) * lines_per_message {
                 append_line(line, &mut body);
             }
-            append_send_to(queue, number, &body, into);
+            append_send_to(queue, number, &body, buffer);
         })
     }
 
@@ -92,26 +92,33 @@ impl Payload {
     pub(crate) fn tagged(lines: usize) -> Self {
         let mut random = fastrand::Rng::with_seed(1);
         let values: Vec<f64> = (0..lines).map(|_| random.f64() * 1000.0).collect();
-        Self::new(1, lines, |number, into| append_tagged_line(number, values[number], into))
+        Self::new(1, lines, |number, buffer| append_tagged_line(number, values[number], buffer))
     }
 
     /// The average over the whole payload.
     pub(crate) fn bytes_per_line(&self) -> f64 {
-        let messages: usize = self.pieces.iter().map(|piece| piece.messages).sum();
+        let messages: usize = self.pieces.iter().map(|chunk| chunk.messages).sum();
         self.bytes.len() as f64 / (messages * self.lines_per_message) as f64
     }
 
     fn new(lines_per_message: usize, messages: usize, append: impl Fn(usize, &mut Vec<u8>)) -> Self {
         let mut payload = Self { bytes: Vec::new(), pieces: Vec::new(), lines_per_message };
-        let (mut piece, mut start) = (Piece { end: 0, messages: 0 }, 0);
+        let mut chunk_start = 0;
+        let mut chunk_messages = 0;
+
         for number in 0..messages {
             append(number, &mut payload.bytes);
-            piece = Piece { end: payload.bytes.len(), messages: piece.messages + 1 };
-            if piece.end - start >= PIECE_BYTES || number + 1 == messages {
-                payload.pieces.push(piece);
-                (piece.messages, start) = (0, piece.end);
+            chunk_messages += 1;
+
+            let end = payload.bytes.len();
+            let is_last = number + 1 == messages;
+            if end - chunk_start >= PIECE_BYTES || is_last {
+                payload.pieces.push(Piece { end, messages: chunk_messages });
+                chunk_start = end;
+                chunk_messages = 0;
             }
         }
+
         payload
     }
 
@@ -120,18 +127,22 @@ impl Payload {
         self.lines_per_message
     }
 
-    /// Repeats the pieces until they have at least `lines` lines in total. Each piece comes with its number
+    /// Repeats the chunks until they have at least `lines` lines in total. Each chunk comes with its number
     /// of messages.
     pub(crate) fn pieces(&self, lines: usize) -> impl Iterator<Item = (&[u8], usize)> {
-        let ends = self.pieces.iter().map(|piece| piece.end);
+        let ends = self.pieces.iter().map(|chunk| chunk.end);
         let starts = std::iter::once(0).chain(ends);
-        let whole =
-            starts.zip(&self.pieces).map(|(start, piece)| (&self.bytes[start..piece.end], piece.messages));
-        let wanted = lines.div_ceil(self.lines_per_message);
-        whole.cycle().scan(0, move |messages, piece| {
-            let more = *messages < wanted;
-            *messages += piece.1;
-            more.then_some(piece)
+        let mut chunks = starts.zip(&self.pieces).cycle();
+        let mut remaining_messages = lines.div_ceil(self.lines_per_message);
+
+        std::iter::from_fn(move || {
+            if remaining_messages == 0 {
+                return None;
+            }
+
+            let (start, chunk) = chunks.next()?;
+            remaining_messages = remaining_messages.saturating_sub(chunk.messages);
+            Some((&self.bytes[start..chunk.end], chunk.messages))
         })
     }
 
@@ -141,35 +152,47 @@ impl Payload {
     }
 }
 
-pub(crate) fn append_send_to(queue: &str, number: usize, body: &[u8], into: &mut Vec<u8>) {
+/// Counts the lines of a message body. The last line may lack its LF.
+pub(crate) fn count_body_lines(body: &[u8]) -> u64 {
+    let line_feeds = memchr::memchr_iter(b'\n', body).count() as u64;
+    match body.last() {
+        None | Some(b'\n') => line_feeds,
+        Some(_) => line_feeds + 1,
+    }
+}
+
+pub(crate) fn append_send_to(queue: &str, number: usize, body: &[u8], buffer: &mut Vec<u8>) {
     let length = body.len();
     let head =
         format!("SEND\ndestination:{queue}\npersistent:true\nreceipt:{number}\ncontent-length:{length}\n\n");
-    into.extend_from_slice(head.as_bytes());
-    into.extend_from_slice(body);
-    into.push(0);
+    buffer.extend_from_slice(head.as_bytes());
+    buffer.extend_from_slice(body);
+    buffer.push(0);
 }
 
 /// Appends a line for series `number % SERIES`. The timestamp advances by one second after each pass over all series.
-pub(crate) fn append_line(number: usize, into: &mut Vec<u8>) {
-    let (series, tick) = (number % SERIES, number / SERIES);
+pub(crate) fn append_line(number: usize, buffer: &mut Vec<u8>) {
+    let series = number % SERIES;
+    let tick = number / SERIES;
     let (name, kind) = METRICS[series % METRICS.len()];
-    let chance = mixed(number);
+
+    let noise = mixed(number);
     let value = match kind {
-        Kind::Percent => format!("{}.{:03}", chance / 1000 % 100, chance % 1000),
-        Kind::Counter => (series * 7919 + tick * (series % 977 + 1) * 10 + chance % 8).to_string(),
-        Kind::Bytes => (4_000_000_000 + mixed(series) % 1_000_000 * 1000 + chance % 10_000).to_string(),
-        Kind::Small => (100 + chance % 64).to_string(),
+        Kind::Percent => format!("{}.{:03}", noise / 1000 % 100, noise % 1000),
+        Kind::Counter => (series * 7919 + tick * (series % 977 + 1) * 10 + noise % 8).to_string(),
+        Kind::Bytes => (4_000_000_000 + mixed(series) % 1_000_000 * 1000 + noise % 10_000).to_string(),
+        Kind::Small => (100 + noise % 64).to_string(),
         Kind::Zero => "0".to_owned(),
     };
+
     let host = series / METRICS.len();
     let timestamp = FIRST_TIMESTAMP + tick;
-    writeln!(into, "bench.host{host:04}.{name}.c{series:0SERIES_DIGITS$} {value} {timestamp}")
+    writeln!(buffer, "bench.host{host:04}.{name}.c{series:0SERIES_DIGITS$} {value} {timestamp}")
         .unwrap_or_else(|_| unreachable!());
 }
 
 /// Appends a line with tags, for one of ten metrics of one of a thousand pods.
-fn append_tagged_line(number: usize, value: f64, into: &mut Vec<u8>) {
+fn append_tagged_line(number: usize, value: f64, buffer: &mut Vec<u8>) {
     const NAMES: [&str; 10] = [
         "http.server.request.duration",
         "http.server.active_requests",
@@ -182,12 +205,18 @@ fn append_tagged_line(number: usize, value: f64, into: &mut Vec<u8>) {
         "rpc.server.duration",
         "system.network.io",
     ];
-    let (series, tick) = (number % SERIES, number / SERIES);
-    let (name, pod) = (NAMES[series % NAMES.len()], series / NAMES.len());
-    let (service, node, instance) = (pod % 40, pod % 97, mixed(pod) % 0x1_0000_0000);
+
+    let series = number % SERIES;
+    let tick = number / SERIES;
+    let name = NAMES[series % NAMES.len()];
+    let pod = series / NAMES.len();
+    let service = pod % 40;
+    let node = pod % 97;
+    let instance = mixed(pod) % 0x1_0000_0000;
     let timestamp = FIRST_TIMESTAMP + tick;
+
     writeln!(
-        into,
+        buffer,
         "{name};datacenter=us-east-1;environment=production;host=node-{node:03}.us-east-1.example.net;\
          instance={instance:08x};namespace=shop;pod=service-{service:02}-{instance:08x};service=service-{service:02};\
          version=v2.{}.{} {value:.6} {timestamp}",
@@ -199,19 +228,28 @@ fn append_tagged_line(number: usize, value: f64, into: &mut Vec<u8>) {
 
 /// Recovers the number that was passed to [`append_line`] to generate this line.
 pub(crate) fn number_of(line: &[u8]) -> Option<usize> {
-    let (name_end, timestamp_at) = (memchr::memchr(b' ', line)?, memchr::memrchr(b' ', line)? + 1);
+    let name_end = memchr::memchr(b' ', line)?;
+    let timestamp_at = memchr::memrchr(b' ', line)? + 1;
     number_of_point(&line[..name_end], digits(&line[timestamp_at..])?)
 }
 
 /// As [`number_of`], for a name and a timestamp that are already parsed.
 pub(crate) fn number_of_point(name: &[u8], timestamp: usize) -> Option<usize> {
-    let series = digits(name.get(name.len().checked_sub(SERIES_DIGITS)?..)?)?;
-    Some(timestamp.checked_sub(FIRST_TIMESTAMP)? * SERIES + series)
+    let series_start = name.len().checked_sub(SERIES_DIGITS)?;
+    let series = digits(name.get(series_start..)?)?;
+    let tick = timestamp.checked_sub(FIRST_TIMESTAMP)?;
+    Some(tick * SERIES + series)
 }
 
 fn digits(text: &[u8]) -> Option<usize> {
-    text.iter()
-        .try_fold(0, |number, byte| byte.is_ascii_digit().then(|| number * 10 + usize::from(byte - b'0')))
+    let mut number = 0;
+    for byte in text {
+        if !byte.is_ascii_digit() {
+            return None;
+        }
+        number = number * 10 + usize::from(byte - b'0');
+    }
+    Some(number)
 }
 
 /// Hashes a number with the splitmix64 finalizer.
@@ -229,10 +267,10 @@ mod tests {
     #[test]
     fn pieces_hold_whole_lines_and_enough_of_them() {
         let payload = Payload::plaintext(10_000);
-        let pieces: Vec<_> = payload.pieces(25_000).collect();
-        let lines: usize = pieces.iter().map(|(_, lines)| lines).sum();
+        let chunks: Vec<_> = payload.pieces(25_000).collect();
+        let lines: usize = chunks.iter().map(|(_, lines)| lines).sum();
         assert!((25_000..30_000).contains(&lines), "{lines}");
-        for (bytes, lines) in pieces {
+        for (bytes, lines) in chunks {
             assert_eq!(bytes.iter().filter(|&&byte| byte == b'\n').count(), lines);
             assert_eq!(bytes.last(), Some(&b'\n'));
         }
@@ -268,6 +306,7 @@ mod tests {
         let payload = Payload::stomp(4, 2);
         let frames: Vec<_> = payload.bytes.split_inclusive(|&byte| byte == 0).collect();
         assert_eq!(frames.len(), 2);
+
         let text = String::from_utf8_lossy(frames[1]);
         let (head, body) = text.split_once("\n\n").unwrap();
         let body = body.strip_suffix('\0').unwrap();

@@ -33,15 +33,17 @@ pub(crate) struct Machine {
 impl Machine {
     /// Describes this machine as it is now.
     pub(crate) fn seen(settings: &Settings) -> Self {
-        let disk = std::env::temp_dir().display().to_string();
-        let disk = said("df", &["--output=fstype,source", &disk]);
+        let temp_dir = std::env::temp_dir().display().to_string();
+        let df_output = said("df", &["--output=fstype,source", &temp_dir]);
+        let df_row = df_output.lines().nth(1).unwrap_or_default();
+
         Self {
             date: said("date", &["-u", "+%Y-%m-%d %H:%M UTC"]),
             cpu: after("/proc/cpuinfo", "model name"),
             cores: available_parallelism().map_or(0, Into::into),
             memory: memory(),
             kernel: said("uname", &["-sr"]),
-            disk: disk.lines().nth(1).unwrap_or_default().split_whitespace().collect::<Vec<_>>().join(" on "),
+            disk: df_row.split_whitespace().collect::<Vec<_>>().join(" on "),
             commit: said("git", &["describe", "--always", "--dirty", "--tags"]),
             rustc: said("rustc", &["--version"]),
             packetboat: said(&binary().display().to_string(), &["--version"]),
@@ -80,7 +82,8 @@ fn package(name: &str) -> String {
 }
 
 fn said(program: &str, arguments: &[&str]) -> String {
-    let output = Command::new(program).args(arguments).output().ok().filter(|output| output.status.success());
-    let text = output.map(|output| String::from_utf8_lossy(&output.stdout).into_owned());
-    text.unwrap_or_default().trim().to_owned()
+    match Command::new(program).args(arguments).output() {
+        Ok(output) if output.status.success() => String::from_utf8_lossy(&output.stdout).trim().to_owned(),
+        _ => String::new(),
+    }
 }

@@ -70,11 +70,14 @@ fn main() -> Result<()> {
 }
 
 fn measure(settings: Settings) -> Result<()> {
-    let (start, machine) = (Instant::now(), Machine::seen(&settings));
+    let start = Instant::now();
+    let machine = Machine::seen(&settings);
     let bench = Bench::new(settings);
     let rows: Vec<&Row> = rows::ALL.iter().filter(|row| bench.settings.wants(row)).collect();
     ensure!(!rows.is_empty(), "no row's name contains that; there are: {}", rows::names().join(", "));
-    let (mut report, mut faults) = (Report::default(), 0);
+
+    let mut report = Report::default();
+    let mut failures = 0;
     for run in 1..=bench.settings.runs.get() {
         for row in rows.iter().filter(|row| run <= row.runs_max) {
             eprint!("run {run} of {}: {} ... ", bench.settings.runs, row.name);
@@ -83,24 +86,26 @@ fn measure(settings: Settings) -> Result<()> {
                 Ok(()) => eprintln!("{:.1} s", start.elapsed().as_secs_f64()),
                 Err(error) => {
                     eprintln!("{error:#}");
-                    faults += 1;
+                    failures += 1;
                 }
             }
         }
     }
+
     if bench.settings.json {
         println!("{}\n{}", machine.took(start.elapsed()).json_line(), report.json_lines());
     } else {
         println!("{}", report.table());
     }
-    if faults > 0 {
-        bail!("{faults} measurements failed");
+
+    if failures > 0 {
+        bail!("{failures} measurements failed");
     }
     Ok(())
 }
 
 /// Measures one row. A panic becomes an error, so that the other rows still run.
 fn measure_row(row: &Row, bench: &Bench, report: &mut Report) -> Result<()> {
-    let measured = catch_unwind(AssertUnwindSafe(|| (row.measure)(bench, report)));
-    measured.unwrap_or_else(|_| Err(anyhow!("it panicked")))
+    let outcome = catch_unwind(AssertUnwindSafe(|| (row.measure)(bench, report)));
+    outcome.unwrap_or_else(|_| Err(anyhow!("it panicked")))
 }

@@ -24,28 +24,31 @@ pub(crate) fn send(
 ) -> Result<Sent> {
     let mut streams = (0..connections).map(|_| connect(to)).collect::<Result<Vec<_>>>()?;
     let mut writes = writes(payload, lines_of_a_write(rate, connections));
-    let mut turn = (0..connections).cycle();
-    let total = lines_in(time, rate).max(1);
+    let mut round_robin = (0..connections).cycle();
+    let total_lines = lines_in(time, rate).max(1);
+
     let start = Instant::now();
-    let mut sent = 0;
-    while sent < total {
-        let due = lines_in(start.elapsed(), rate).min(total);
-        while sent < due {
-            let (Some((bytes, lines)), Some(number)) = (writes.next(), turn.next()) else { break };
+    let mut sent_lines = 0;
+    while sent_lines < total_lines {
+        let due_lines = lines_in(start.elapsed(), rate).min(total_lines);
+        while sent_lines < due_lines {
+            let (Some((bytes, lines)), Some(number)) = (writes.next(), round_robin.next()) else { break };
             streams[number].write_all(&bytes)?;
-            sent += lines;
+            sent_lines += lines;
         }
         thread::sleep(TICK);
     }
     let elapsed = start.elapsed();
+
     for stream in &streams {
         stream.shutdown(Shutdown::Write)?;
     }
     for stream in &mut streams {
-        let answer = stream.read(&mut [0; 64]).context("no FIN answered the half-close")?;
-        ensure!(answer == 0, "a plaintext receiver answered by bytes");
+        let response_bytes = stream.read(&mut [0; 64]).context("no FIN answered the half-close")?;
+        ensure!(response_bytes == 0, "a plaintext receiver answered by bytes");
     }
-    Ok(Sent { lines: sent as u64, elapsed, cpu_seconds: 0.0 })
+
+    Ok(Sent { lines: sent_lines as u64, elapsed, cpu_seconds: 0.0 })
 }
 
 /// The number of lines per write. A single connection writes on every tick. With several connections, each writes at
@@ -57,8 +60,8 @@ fn lines_of_a_write(rate: usize, connections: usize) -> usize {
 
 /// An endless sequence of writes, each as its bytes and its number of lines.
 fn writes(payload: &Payload, lines: usize) -> impl Iterator<Item = (Vec<u8>, usize)> {
-    let mut all = payload.lines();
-    std::iter::from_fn(move || Some((all.by_ref().take(lines).flatten().copied().collect(), lines)))
+    let mut line_cycle = payload.lines();
+    std::iter::from_fn(move || Some((line_cycle.by_ref().take(lines).flatten().copied().collect(), lines)))
 }
 
 fn lines_in(time: Duration, rate: usize) -> usize {

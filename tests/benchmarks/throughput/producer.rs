@@ -46,16 +46,18 @@ impl Sent {
 /// Writes at least `lines` lines in plaintext, half-closes, and waits for the receiver's FIN.
 pub(crate) fn plaintext(to: SocketAddr, payload: &Payload, lines: usize) -> Result<Sent> {
     let mut stream = connect(to)?;
+
     let start = Instant::now();
-    let mut sent = 0;
+    let mut sent_lines = 0;
     for (bytes, lines) in payload.pieces(lines) {
         stream.write_all(bytes)?;
-        sent += lines as u64;
+        sent_lines += lines as u64;
     }
+
     stream.shutdown(Shutdown::Write)?;
-    let answer = stream.read(&mut [0; 64]).context("no FIN answered the half-close")?;
-    ensure!(answer == 0, "a plaintext receiver answered by bytes");
-    Ok(Sent { lines: sent, elapsed: start.elapsed(), cpu_seconds: 0.0 })
+    let response_bytes = stream.read(&mut [0; 64]).context("no FIN answered the half-close")?;
+    ensure!(response_bytes == 0, "a plaintext receiver answered by bytes");
+    Ok(Sent { lines: sent_lines, elapsed: start.elapsed(), cpu_seconds: 0.0 })
 }
 
 /// Sends at least `lines` lines in SENDs over one session, and waits for the last receipt.
@@ -63,22 +65,25 @@ pub(crate) fn stomp(to: SocketAddr, payload: &Payload, lines: usize) -> Result<S
     let mut stream = connect(to)?;
     open_session(&mut stream)?;
     let receipts = Receipts::default();
-    let answers = stream.try_clone()?;
+    let responses = stream.try_clone()?;
+
     let start = Instant::now();
-    let messages = thread::scope(|threads| {
-        threads.spawn(|| receipts.count_in(answers));
-        let sent = send_within_window(&mut stream, payload, lines, &receipts);
-        if sent.is_err() {
+    let (messages, elapsed) = thread::scope(|threads| {
+        threads.spawn(|| receipts.count_in(responses));
+
+        let result = send_within_window(&mut stream, payload, lines, &receipts);
+        if result.is_err() {
             // Stop the thread that counts receipts.
             stream.shutdown(Shutdown::Both)?;
         }
-        let messages = sent?;
+        let messages = result?;
+
         receipts.wait_for(messages)?;
         let elapsed = start.elapsed();
         stream.shutdown(Shutdown::Both)?;
         Ok::<_, anyhow::Error>((messages, elapsed))
-    });
-    let (messages, elapsed) = messages?;
+    })?;
+
     let lines = (messages * payload.lines_per_message()) as u64;
     Ok(Sent { lines, elapsed, cpu_seconds: 0.0 })
 }
@@ -90,13 +95,13 @@ fn send_within_window(
     receipts: &Receipts,
 ) -> Result<usize> {
     let window = (WINDOW_LINES / payload.lines_per_message()).min(WINDOW_MESSAGES);
-    let mut sent = 0;
+    let mut sent_messages = 0;
     for (bytes, messages) in payload.pieces(lines) {
-        receipts.wait_for((sent + messages).saturating_sub(window))?;
+        receipts.wait_for((sent_messages + messages).saturating_sub(window))?;
         stream.write_all(bytes)?;
-        sent += messages;
+        sent_messages += messages;
     }
-    Ok(sent)
+    Ok(sent_messages)
 }
 
 /// Connects, with a timeout for every read and write.
@@ -111,13 +116,14 @@ pub(crate) fn connect(to: SocketAddr) -> Result<TcpStream> {
 /// Sends CONNECT and waits for the response.
 pub(crate) fn open_session(stream: &mut TcpStream) -> Result<()> {
     stream.write_all(b"CONNECT\naccept-version:1.2\nhost:/\nheart-beat:0,0\n\n\0")?;
-    let mut answer = Vec::new();
+
+    let mut response = Vec::new();
     let mut byte = [0];
-    while !answer.ends_with(b"\0") {
+    while !response.ends_with(b"\0") {
         stream.read_exact(&mut byte).context("no CONNECTED")?;
-        answer.push(byte[0]);
+        response.push(byte[0]);
     }
-    ensure!(answer.starts_with(b"CONNECTED"), "CONNECT was answered by {}", answer.escape_ascii());
+    ensure!(response.starts_with(b"CONNECTED"), "CONNECT was answered by {}", response.escape_ascii());
     Ok(())
 }
 
@@ -125,51 +131,62 @@ pub(crate) fn open_session(stream: &mut TcpStream) -> Result<()> {
 /// than a receipt closes the session.
 #[derive(Debug, Default)]
 struct Receipts {
-    /// The number of receipts, and how the session ended.
-    count: Mutex<(usize, Option<String>)>,
+    state: Mutex<ReceiptCounterState>,
     changed: Condvar,
 }
 
+#[derive(Debug, Default)]
+struct ReceiptCounterState {
+    count: usize,
+    /// Why the session ended, or `None` while it is open.
+    close_reason: Option<String>,
+}
+
 impl Receipts {
-    fn count_in(&self, mut answers: impl Read) {
+    fn count_in(&self, mut responses: impl Read) {
         let mut buffer = vec![0; 64 * 1024];
-        loop {
-            let ended = match answers.read(&mut buffer) {
-                Ok(0) => Some("the agent closed the session".to_owned()),
-                Ok(read) => {
-                    let came = &buffer[..read];
-                    let is_error = memchr::memmem::find(came, b"ERROR\n").is_some();
-                    let receipts = memchr::memchr_iter(0, came).count();
-                    self.lock().0 += receipts;
-                    is_error.then(|| came.escape_ascii().to_string())
+        let close_reason = loop {
+            match responses.read(&mut buffer) {
+                Ok(0) => break "the agent closed the session".to_owned(),
+                Ok(length) => {
+                    let bytes = &buffer[..length];
+                    let is_error = memchr::memmem::find(bytes, b"ERROR\n").is_some();
+                    let receipts = memchr::memchr_iter(0, bytes).count();
+                    self.lock().count += receipts;
+                    if is_error {
+                        break bytes.escape_ascii().to_string();
+                    }
                 }
-                Err(error) if error.kind() == io::ErrorKind::Interrupted => None,
-                Err(error) => Some(error.to_string()),
-            };
-            let is_over = ended.is_some();
-            if is_over {
-                self.lock().1 = ended;
+                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+                Err(error) => break error.to_string(),
             }
             self.changed.notify_one();
-            if is_over {
-                return;
-            }
+        };
+
+        self.lock().close_reason = Some(close_reason);
+        self.changed.notify_one();
+    }
+
+    /// Waits until `target` receipts have arrived.
+    fn wait_for(&self, target: usize) -> Result<()> {
+        let (state, _) = self
+            .changed
+            .wait_timeout_while(self.lock(), ANSWER_LIMIT, |state| {
+                state.count < target && state.close_reason.is_none()
+            })
+            .map_err(|_| anyhow!("the thread that counts receipts panicked"))?;
+
+        let count = state.count;
+        if count >= target {
+            return Ok(());
+        }
+        match &state.close_reason {
+            Some(reason) => bail!("{count} receipts of {target}, then: {reason}"),
+            None => bail!("{count} receipts of {target}, then silence"),
         }
     }
 
-    /// Waits until `wanted` receipts have arrived.
-    fn wait_for(&self, wanted: usize) -> Result<()> {
-        let waits = |(count, ended): &mut (usize, Option<String>)| *count < wanted && ended.is_none();
-        let waited = self.changed.wait_timeout_while(self.lock(), ANSWER_LIMIT, waits);
-        let (count, _) = waited.map_err(|_| anyhow!("the thread that counts receipts panicked"))?;
-        match &*count {
-            (count, _) if *count >= wanted => Ok(()),
-            (count, Some(end)) => bail!("{count} receipts of {wanted}, then: {end}"),
-            (count, None) => bail!("{count} receipts of {wanted}, then silence"),
-        }
-    }
-
-    fn lock(&self) -> std::sync::MutexGuard<'_, (usize, Option<String>)> {
-        self.count.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock(&self) -> std::sync::MutexGuard<'_, ReceiptCounterState> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

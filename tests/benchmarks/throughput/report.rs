@@ -53,51 +53,60 @@ impl Report {
     }
 
     /// Adds a value that has a target.
-    pub(crate) fn add_marked(&mut self, group: &str, unit: &str, value: f64, mark: Mark) {
-        self.figure(group, unit, &[mark]).values.push(value);
+    pub(crate) fn add_marked(&mut self, group: &str, unit: &str, value: f64, target: Mark) {
+        self.figure(group, unit, &[target]).values.push(value);
     }
 
     /// Adds a value together with the baseline measured just before it.
-    pub(crate) fn add_pair(&mut self, group: &str, unit: &str, value: f64, yardstick: f64, marks: &[Mark]) {
-        let figure = self.figure(group, unit, marks);
-        figure.values.push(value);
-        figure.yardstick.push(yardstick);
+    pub(crate) fn add_pair(&mut self, group: &str, unit: &str, value: f64, baseline: f64, targets: &[Mark]) {
+        let result = self.figure(group, unit, targets);
+        result.values.push(value);
+        result.yardstick.push(baseline);
     }
 
     /// Adds a transfer's CPU time and throughput, each with its baseline. CPU time is the primary criterion.
     pub(crate) fn add_carried(
         &mut self,
         group: &str,
-        (carried, yardstick): (&Sent, &Sent),
-        cpu: &[Mark],
-        rate: &[Mark],
+        agent: &Sent,
+        baseline: &Sent,
+        cpu_targets: &[Mark],
+        rate_targets: &[Mark],
     ) {
-        let [ours, theirs] = [carried, yardstick].map(Sent::cpu_seconds_per_million);
-        self.add_pair(group, "CPU s/M lines", ours, theirs, cpu);
-        self.add_pair(group, "lines/s", carried.per_second(), yardstick.per_second(), rate);
+        let agent_cpu = agent.cpu_seconds_per_million();
+        let baseline_cpu = baseline.cpu_seconds_per_million();
+        self.add_pair(group, "CPU s/M lines", agent_cpu, baseline_cpu, cpu_targets);
+        self.add_pair(group, "lines/s", agent.per_second(), baseline.per_second(), rate_targets);
     }
 
-    fn figure(&mut self, group: &str, unit: &str, marks: &[Mark]) -> &mut Figure {
-        let known = self.0.iter().position(|figure| figure.group == group && figure.unit == unit);
-        let place = known.unwrap_or_else(|| {
-            let (group, unit, marks) = (group.to_owned(), unit.to_owned(), marks.to_vec());
-            self.0.push(Figure { group, unit, values: Vec::new(), yardstick: Vec::new(), marks });
-            self.0.len() - 1
+    fn figure(&mut self, group: &str, unit: &str, targets: &[Mark]) -> &mut Figure {
+        if let Some(index) = self.0.iter().position(|result| result.group == group && result.unit == unit) {
+            return &mut self.0[index];
+        }
+
+        let index = self.0.len();
+        self.0.push(Figure {
+            group: group.to_owned(),
+            unit: unit.to_owned(),
+            values: Vec::new(),
+            yardstick: Vec::new(),
+            marks: targets.to_vec(),
         });
-        &mut self.0[place]
+        &mut self.0[index]
     }
 
     /// Formats a table with one row per result.
     pub(crate) fn table(&self) -> String {
         let mut text = String::new();
         line(&mut text, &row(&HEAD.map(str::to_owned)));
-        let mut group = "";
-        for figure in &self.0 {
-            let mut cells = figure.cells();
-            if figure.group == group {
+
+        let mut previous_group = "";
+        for result in &self.0 {
+            let mut cells = result.cells();
+            if result.group == previous_group {
                 cells[0].clear();
             }
-            group = &figure.group;
+            previous_group = &result.group;
             line(&mut text, &row(&cells));
         }
         text
@@ -106,7 +115,9 @@ impl Report {
     /// Formats one JSON line per result.
     pub(crate) fn json_lines(&self) -> String {
         let mut text = String::new();
-        self.0.iter().for_each(|figure| line(&mut text, &figure.json().to_string()));
+        for result in &self.0 {
+            line(&mut text, &result.json().to_string());
+        }
         text
     }
 }
@@ -118,14 +129,14 @@ const HEAD: [&str; 6] =
 impl Figure {
     /// The cells of this result's table row, in the order of [`HEAD`].
     fn cells(&self) -> [String; 6] {
-        let (median, least, most) = spread(&self.values);
+        let (median, min, max) = spread(&self.values);
         [
             self.group.clone(),
             self.unit.clone(),
             short(median),
-            format!("{} .. {}", short(least), short(most)),
+            format!("{} .. {}", short(min), short(max)),
             self.yardstick_text(),
-            self.marks.iter().map(|mark| self.mark_text(*mark)).collect::<Vec<_>>().join("; "),
+            self.marks.iter().map(|target| self.mark_text(*target)).collect::<Vec<_>>().join("; "),
         ]
     }
 
@@ -137,15 +148,15 @@ impl Figure {
     fn ratios(&self) -> Vec<f64> {
         let is_rate = self.unit.starts_with("lines/s");
         let pairs = self.values.iter().zip(&self.yardstick);
-        pairs.map(|(ours, theirs)| if is_rate { ours / theirs } else { theirs / ours }).collect()
+        pairs.map(|(agent, baseline)| if is_rate { agent / baseline } else { baseline / agent }).collect()
     }
 
-    fn verdict(&self, mark: Mark) -> Verdict {
+    fn verdict(&self, target: Mark) -> Verdict {
         let ratio = spread(&self.ratios()).0;
-        match mark {
-            Mark::AtLeast(mark) if self.median() >= mark => Verdict::Met,
-            Mark::AtMost(mark) if self.median() <= mark => Verdict::Met,
-            Mark::OfYardstick(mark) if ratio >= mark => Verdict::Met,
+        match target {
+            Mark::AtLeast(target) if self.median() >= target => Verdict::Met,
+            Mark::AtMost(target) if self.median() <= target => Verdict::Met,
+            Mark::OfYardstick(target) if ratio >= target => Verdict::Met,
             Mark::OfYardstick(_) if ratio >= LEVEL => Verdict::Level,
             _ => Verdict::Missed,
         }
@@ -155,39 +166,43 @@ impl Figure {
         if self.yardstick.is_empty() {
             return String::new();
         }
-        let (median, least, most) = spread(&self.ratios());
-        format!("{}, {median:.2} ({least:.2} .. {most:.2})", short(spread(&self.yardstick).0))
+
+        let (median, min, max) = spread(&self.ratios());
+        format!("{}, {median:.2} ({min:.2} .. {max:.2})", short(spread(&self.yardstick).0))
     }
 
-    fn mark_text(&self, mark: Mark) -> String {
-        let wanted = match mark {
-            Mark::AtLeast(mark) => format!("at least {}", short(mark)),
-            Mark::AtMost(mark) => format!("at most {}", short(mark)),
-            Mark::OfYardstick(mark) => format!("{mark} of the yardstick"),
+    fn mark_text(&self, target: Mark) -> String {
+        let requirement = match target {
+            Mark::AtLeast(target) => format!("at least {}", short(target)),
+            Mark::AtMost(target) => format!("at most {}", short(target)),
+            Mark::OfYardstick(target) => format!("{target} of the yardstick"),
         };
-        let verdict = match self.verdict(mark) {
+        let outcome = match self.verdict(target) {
             Verdict::Met => "met",
             Verdict::Level => "level",
             Verdict::Missed => "missed",
         };
-        format!("{wanted}: {verdict}")
+        format!("{requirement}: {outcome}")
     }
 
     fn json(&self) -> serde_json::Value {
-        let mut figure = json!(self);
+        let mut object = json!(self);
         let (median, min, max) = spread(&self.values);
-        (figure["median"], figure["min"], figure["max"]) = (json!(median), json!(min), json!(max));
+        object["median"] = json!(median);
+        object["min"] = json!(min);
+        object["max"] = json!(max);
+
         if !self.yardstick.is_empty() {
             let (median, min, max) = spread(&self.ratios());
-            figure["of_yardstick"] = json!({ "median": median, "min": min, "max": max });
+            object["of_yardstick"] = json!({ "median": median, "min": min, "max": max });
         }
-        figure
+        object
     }
 }
 
 fn row(cells: &[String; 6]) -> String {
-    let [what, unit, median, range, yardstick, mark] = cells;
-    let row = format!("{what:<38} {unit:<20} {median:>8}  {range:<20} {yardstick:<38} {mark}");
+    let [group, unit, median, range, baseline, target] = cells;
+    let row = format!("{group:<38} {unit:<20} {median:>8}  {range:<20} {baseline:<38} {target}");
     row.trim_end().to_owned()
 }
 
@@ -201,12 +216,13 @@ fn line(text: &mut String, line: &str) {
 pub(crate) fn spread(values: &[f64]) -> (f64, f64, f64) {
     let mut sorted = values.to_vec();
     sorted.sort_by(f64::total_cmp);
-    let (Some(&least), Some(&most)) = (sorted.first(), sorted.last()) else {
+    let (Some(&min), Some(&max)) = (sorted.first(), sorted.last()) else {
         return (f64::NAN, f64::NAN, f64::NAN);
     };
+
     let half = sorted.len() / 2;
     let median = if sorted.len() % 2 == 1 { sorted[half] } else { (sorted[half - 1] + sorted[half]) / 2.0 };
-    (median, least, most)
+    (median, min, max)
 }
 
 /// Formats a value with three significant digits and a k or M suffix.
@@ -242,17 +258,19 @@ mod tests {
 
     #[test]
     fn values_are_short() {
-        let shown = [12_345_678.0, 200_000.0, 9_999.0, 64.0, 0.3125].map(short);
-        assert_eq!(shown, ["12.3 M", "200 k", "9999", "64.0", "0.312"]);
+        let texts = [12_345_678.0, 200_000.0, 9_999.0, 64.0, 0.3125].map(short);
+        assert_eq!(texts, ["12.3 M", "200 k", "9999", "64.0", "0.312"]);
     }
 
     #[test]
     fn a_ratio_compares_the_runs_of_one_pair_and_higher_is_better() {
         let mut report = Report::default();
-        report.add_carried("in", (&sent(100), &sent(1000)), &[], &[Mark::AtLeast(150.0)]);
-        report.add_carried("in", (&sent(400), &sent(800)), &[], &[]);
+        report.add_carried("in", &sent(100), &sent(1000), &[], &[Mark::AtLeast(150.0)]);
+        report.add_carried("in", &sent(400), &sent(800), &[], &[]);
+
         assert_eq!((report.0[0].unit.as_str(), report.0[0].ratios()), ("CPU s/M lines", vec![0.1, 0.5]));
         assert_eq!((report.0[1].unit.as_str(), report.0[1].ratios()), ("lines/s", vec![0.1, 0.5]));
+
         let table = report.table();
         assert!(table.contains("900, 0.30 (0.10 .. 0.50)"), "{table}");
         assert!(table.contains("at least 150: met"), "{table}");
@@ -260,16 +278,17 @@ mod tests {
 
     #[test]
     fn a_figure_near_its_yardstick_is_level_and_one_near_a_mark_is_missed() {
-        let figure = |unit: &str, value, yardstick| Figure {
+        let result = |unit: &str, value, baseline| Figure {
             group: "in".to_owned(),
             unit: unit.to_owned(),
             values: vec![value],
-            yardstick: vec![yardstick],
+            yardstick: vec![baseline],
             marks: Vec::new(),
         };
-        let check = |unit, value, mark, verdict| {
-            assert_eq!(figure(unit, value, 100.0).verdict(mark), verdict, "{value} {unit}, {mark:?}");
+        let check = |unit, value, target, outcome| {
+            assert_eq!(result(unit, value, 100.0).verdict(target), outcome, "{value} {unit}, {target:?}");
         };
+
         check("lines/s", 100.0, Mark::OfYardstick(1.0), Verdict::Met);
         check("lines/s", 90.0, Mark::OfYardstick(1.0), Verdict::Level);
         check("lines/s", 89.0, Mark::OfYardstick(1.0), Verdict::Missed);

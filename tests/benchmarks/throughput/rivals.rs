@@ -56,19 +56,22 @@ pub(crate) struct Settings {
 
 /// Measures all chosen rivals and prints the tables or the JSON lines.
 pub(crate) fn measure_all(settings: &Settings) -> Result<()> {
-    let chosen: Vec<Rival> = all().into_iter().filter(|rival| settings.chooses(rival)).collect();
-    ensure!(!chosen.is_empty(), "no rival is called {}", settings.only.join(" or "));
-    let (mut payloads, mut figures) = (Payloads::default(), Figures::default());
+    let rivals: Vec<Rival> = all().into_iter().filter(|rival| settings.chooses(rival)).collect();
+    ensure!(!rivals.is_empty(), "no rival is called {}", settings.only.join(" or "));
+
+    let mut payloads = Payloads::default();
+    let mut results = Figures::default();
     for run in 1..=settings.runs.get() {
-        for rival in &chosen {
+        for rival in &rivals {
             eprintln!("run {run} of {}: {}", settings.runs, rival.name);
-            if let Err(error) = look_at(rival, &mut payloads, &mut figures) {
+            if let Err(error) = look_at(rival, &mut payloads, &mut results) {
                 eprintln!("  not measured: {error:#}");
-                figures.fault(rival, format!("{error:#}"));
+                results.fault(rival, format!("{error:#}"));
             }
         }
     }
-    print!("{}", if settings.json { figures.json_lines() } else { figures.tables() });
+
+    print!("{}", if settings.json { results.json_lines() } else { results.tables() });
     Ok(())
 }
 
@@ -86,12 +89,13 @@ impl Settings {
     }
 }
 
-fn look_at(rival: &Rival, payloads: &mut Payloads, figures: &mut Figures) -> Result<()> {
+fn look_at(rival: &Rival, payloads: &mut Payloads, results: &mut Figures) -> Result<()> {
     let version = rival.version();
-    figures.introduce(rival, version.as_deref().unwrap_or("not installed").to_owned());
+    results.introduce(rival, version.as_deref().unwrap_or("not installed").to_owned());
     version.context("it is skipped")?;
+
     // The harness panics if a rival fails to start. Catch the panic so that the other rivals are still measured.
-    catch_unwind(AssertUnwindSafe(|| measure::measure(rival, payloads, figures)))
+    catch_unwind(AssertUnwindSafe(|| measure::measure(rival, payloads, results)))
         .unwrap_or_else(|_| Err(anyhow!("the harness gave up, see above")))
 }
 

@@ -78,25 +78,29 @@ impl Progress {
         self.changed.notify_all();
     }
 
-    fn wait_while(&self, waits: impl FnMut(&mut Marks) -> bool) -> MutexGuard<'_, Marks> {
-        self.changed.wait_while(self.marks(), waits).unwrap_or_else(PoisonError::into_inner)
+    fn wait_while(&self, condition: impl FnMut(&mut Marks) -> bool) -> MutexGuard<'_, Marks> {
+        self.changed.wait_while(self.marks(), condition).unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 /// Runs until the process is killed.
 pub(crate) fn run(options: &Options) -> Result<()> {
     let database = open(&options.database)?;
-    let last = "SELECT coalesce(max(id), 0) FROM blobs";
-    let committed = database.query_row(last, [], |row| row.get(0))?;
+    let last_row_sql = "SELECT coalesce(max(id), 0) FROM blobs";
+    let committed = database.query_row(last_row_sql, [], |row| row.get(0))?;
     let progress =
         Progress { marks: Mutex::new(Marks { committed, ..Marks::default() }), changed: Condvar::new() };
     let progress: &'static Progress = Box::leak(Box::new(progress));
-    let (blobs, queued) = sync_channel(BLOBS_QUEUED);
-    thread::spawn(move || or_end(commit(database, &queued, progress)));
-    let (upstream, reader) = (options.upstream, open(&options.database)?);
+
+    let (blobs, receiver) = sync_channel(BLOBS_QUEUED);
+    thread::spawn(move || or_end(commit(database, &receiver, progress)));
+    let upstream = options.upstream;
+    let reader = open(&options.database)?;
     thread::spawn(move || or_end(forward(upstream, &reader, progress)));
+
     for connection in TcpListener::bind(options.listen)?.incoming() {
-        let (connection, blobs) = (connection?, blobs.clone());
+        let connection = connection?;
+        let blobs = blobs.clone();
         // An error closes only this connection.
         thread::spawn(move || take(connection, &blobs, progress));
     }
@@ -123,45 +127,53 @@ fn open(path: &Path) -> Result<Connection> {
 
 /// Reads the lines of a connection. Closes it once all of them are committed.
 fn take(mut connection: TcpStream, blobs: &SyncSender<Blob>, progress: &Progress) -> Result<()> {
-    let queue = |blob: &mut Blob| {
+    let enqueue = |blob: &mut Blob| {
         let next = Blob { bytes: Vec::with_capacity(BLOB_BYTES), lines: 0 };
         progress.marks().queued += 1;
         blobs.send(mem::replace(blob, next)).context("the writer has ended")
     };
-    let (mut buffer, mut filled, mut blob) = (vec![0; READ_BYTES], 0, Blob::default());
+
+    let mut buffer = vec![0; READ_BYTES];
+    let mut filled = 0;
+    let mut blob = Blob::default();
     loop {
         let read = connection.read(&mut buffer[filled..])?;
         if read == 0 {
             break;
         }
         filled += read;
+
         // Consecutive valid lines are copied together.
-        let (mut good_from, mut start) = (0, 0);
+        let mut valid_start = 0;
+        let mut start = 0;
         for end in memchr_iter(b'\n', &buffer[..filled]) {
             if is_metric(&buffer[start..end]) {
                 blob.lines += 1;
             } else {
-                blob.bytes.extend_from_slice(&buffer[good_from..start]);
-                good_from = end + 1;
+                blob.bytes.extend_from_slice(&buffer[valid_start..start]);
+                valid_start = end + 1;
             }
             start = end + 1;
             if blob.lines == LINES_OF_A_BLOB {
-                blob.bytes.extend_from_slice(&buffer[good_from..start]);
-                good_from = start;
-                queue(&mut blob)?;
+                blob.bytes.extend_from_slice(&buffer[valid_start..start]);
+                valid_start = start;
+                enqueue(&mut blob)?;
             }
         }
-        blob.bytes.extend_from_slice(&buffer[good_from..start]);
+
+        blob.bytes.extend_from_slice(&buffer[valid_start..start]);
         buffer.copy_within(start..filled, 0);
         filled -= start;
+
         if blob.lines > 0 && progress.marks().queued == 0 {
-            queue(&mut blob)?;
+            enqueue(&mut blob)?;
         }
     }
+
     if blob.lines > 0 {
-        queue(&mut blob)?;
+        enqueue(&mut blob)?;
     }
-    drop(progress.wait_while(|marks| marks.queued > 0));
+    drop(progress.wait_while(|counters| counters.queued > 0));
     Ok(())
 }
 
@@ -172,6 +184,7 @@ fn is_metric(line: &[u8]) -> bool {
     let Some(value_end) = memchr(b' ', rest) else { return false };
     let value = std::str::from_utf8(&rest[..value_end]).ok().and_then(|value| value.parse::<f64>().ok());
     let timestamp = &rest[value_end + 1..];
+
     name_end > 0
         && value.is_some_and(f64::is_finite)
         && !timestamp.is_empty()
@@ -180,18 +193,24 @@ fn is_metric(line: &[u8]) -> bool {
 
 fn commit(mut database: Connection, blobs: &Receiver<Blob>, progress: &Progress) -> Result<()> {
     let mut compressor = zstd::bulk::Compressor::new(1)?;
-    let (mut deleted, mut may_shrink) = (0, false);
+    let mut deleted = 0;
+    let mut may_shrink = false;
+
     loop {
         let first = match blobs.recv_timeout(IDLE) {
             Ok(blob) => Some(blob),
             Err(RecvTimeoutError::Timeout) => None,
             Err(RecvTimeoutError::Disconnected) => return Ok(()),
         };
+
         let confirmed = progress.marks().confirmed;
         if first.is_none() && confirmed == deleted {
-            may_shrink = may_shrink && shrink(&database)?;
+            if may_shrink {
+                may_shrink = shrink(&database)?;
+            }
             continue;
         }
+
         let transaction = database.transaction()?;
         let mut count = 0;
         for blob in first.into_iter().chain(blobs.try_iter()).take(BLOBS_OF_A_COMMIT) {
@@ -199,15 +218,20 @@ fn commit(mut database: Connection, blobs: &Receiver<Blob>, progress: &Progress)
             transaction.prepare_cached("INSERT INTO blobs (lines) VALUES (?1)")?.execute([lines])?;
             count += 1;
         }
-        let last = transaction.last_insert_rowid();
+        let last_row = transaction.last_insert_rowid();
+
         if confirmed > deleted {
             transaction.prepare_cached("DELETE FROM blobs WHERE id <= ?1")?.execute(params![confirmed])?;
-            (deleted, may_shrink) = (confirmed, true);
+            deleted = confirmed;
+            may_shrink = true;
         }
         transaction.commit()?;
-        progress.change(|marks| {
-            marks.queued -= count;
-            marks.committed = if count > 0 { last } else { marks.committed };
+
+        progress.change(|counters| {
+            counters.queued -= count;
+            if count > 0 {
+                counters.committed = last_row;
+            }
         });
     }
 }
@@ -216,11 +240,11 @@ fn commit(mut database: Connection, blobs: &Receiver<Blob>, progress: &Progress)
 fn shrink(database: &Connection) -> Result<bool> {
     let mut statement = database.prepare_cached(PAGES_GIVEN_BACK)?;
     let mut rows = statement.query([])?;
-    let mut more = false;
+    let mut may_have_more = false;
     while rows.next()?.is_some() {
-        more = true;
+        may_have_more = true;
     }
-    Ok(more)
+    Ok(may_have_more)
 }
 
 /// Forwards blobs indefinitely, reconnecting whenever the session fails.
@@ -233,15 +257,22 @@ fn forward(upstream: SocketAddr, database: &Connection, progress: &'static Progr
     }
 }
 
-/// A session's unacknowledged rows in send order, and whether the session has failed.
+/// The state that a session's sending thread shares with its receipt thread.
 #[derive(Default)]
 struct Session {
-    open: Mutex<(VecDeque<i64>, bool)>,
+    open: Mutex<InFlightRows>,
     changed: Condvar,
 }
 
+#[derive(Default)]
+struct InFlightRows {
+    /// The unacknowledged rows, in send order.
+    rows: VecDeque<i64>,
+    has_failed: bool,
+}
+
 impl Session {
-    fn open(&self) -> MutexGuard<'_, (VecDeque<i64>, bool)> {
+    fn open(&self) -> MutexGuard<'_, InFlightRows> {
         self.open.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -251,62 +282,80 @@ fn send(mut connection: TcpStream, database: &Connection, progress: &'static Pro
     if crate::producer::open_session(&mut connection).is_err() {
         return Ok(());
     }
+
     let session = Arc::new(Session::default());
     let Ok(mut receipts) = connection.try_clone() else { return Ok(()) };
-    let counting = thread::spawn({
+    let receipt_thread = thread::spawn({
         let session = Arc::clone(&session);
         move || {
             count_receipts(&mut receipts, &session, progress);
-            session.open().1 = true;
+            session.open().has_failed = true;
             session.changed.notify_all();
             progress.change(|_| ());
         }
     });
-    let (mut sent, mut out) = (progress.marks().confirmed, Vec::new());
+
+    let mut last_sent_row = progress.marks().confirmed;
+    let mut frames = Vec::new();
     let mut decompressor = zstd::bulk::Decompressor::new()?;
     loop {
-        drop(progress.wait_while(|marks| marks.committed <= sent && !session.open().1));
-        out.clear();
+        drop(
+            progress.wait_while(|counters| counters.committed <= last_sent_row && !session.open().has_failed),
+        );
+
+        frames.clear();
         let mut rows = VecDeque::new();
         let mut statement =
             database.prepare_cached("SELECT id, lines FROM blobs WHERE id > ?1 ORDER BY id LIMIT ?2")?;
-        let mut found = statement.query(params![sent, BLOBS_OF_A_WRITE as u64])?;
-        while let Some(row) = found.next()? {
-            sent = row.get(0)?;
+        let mut query = statement.query(params![last_sent_row, BLOBS_OF_A_WRITE as u64])?;
+        while let Some(row) = query.next()? {
+            last_sent_row = row.get(0)?;
             let lines = decompressor.decompress(row.get_ref(1)?.as_blob()?, BLOB_RAW_BYTES_MAX)?;
             write!(
-                out,
-                "SEND\ndestination:{QUEUE}\npersistent:true\nreceipt:{sent}\ncontent-length:{}\n\n",
+                frames,
+                "SEND\ndestination:{QUEUE}\npersistent:true\nreceipt:{last_sent_row}\ncontent-length:{}\n\n",
                 lines.len()
             )?;
-            out.extend_from_slice(&lines);
-            out.push(0);
-            rows.push_back(sent);
+            frames.extend_from_slice(&lines);
+            frames.push(0);
+            rows.push_back(last_sent_row);
         }
-        let full = |open: &mut (VecDeque<i64>, bool)| open.0.len() > BLOBS_OF_A_WRITE && !open.1;
-        let waited = session.changed.wait_while(session.open(), full);
-        waited.unwrap_or_else(PoisonError::into_inner).0.append(&mut rows);
-        if session.open().1 || connection.write_all(&out).is_err() {
+
+        // Wait for free space in the send window.
+        let mut in_flight = session
+            .changed
+            .wait_while(session.open(), |in_flight| {
+                in_flight.rows.len() > BLOBS_OF_A_WRITE && !in_flight.has_failed
+            })
+            .unwrap_or_else(PoisonError::into_inner);
+        in_flight.rows.append(&mut rows);
+        drop(in_flight);
+
+        if session.open().has_failed || connection.write_all(&frames).is_err() {
             break;
         }
     }
+
     // The connection may be broken already.
     connection.shutdown(Shutdown::Both).ok();
-    ensure!(counting.join().is_ok(), "the thread that counts receipts panicked");
+    ensure!(receipt_thread.join().is_ok(), "the thread that counts receipts panicked");
     Ok(())
 }
 
 /// Counts receipts until the session breaks. They arrive in the order of their SENDs.
 fn count_receipts(receipts: &mut TcpStream, session: &Session, progress: &Progress) {
     let receipt = memmem::Finder::new("\nreceipt-id:");
-    let (mut buffer, mut filled) = (vec![0; 64 * 1024], 0);
+    let mut buffer = vec![0; 64 * 1024];
+    let mut filled = 0;
+
     while let Ok(read @ 1..) = receipts.read(&mut buffer[filled..]) {
         filled += read;
-        let whole = memchr::memrchr(0, &buffer[..filled]).map_or(0, |end| end + 1);
-        let came = receipt.find_iter(&buffer[..whole]).count();
-        buffer.copy_within(whole..filled, 0);
-        filled -= whole;
-        let last = session.open().0.drain(..came).next_back();
+        let complete_bytes = memchr::memrchr(0, &buffer[..filled]).map_or(0, |end| end + 1);
+        let receipt_count = receipt.find_iter(&buffer[..complete_bytes]).count();
+        buffer.copy_within(complete_bytes..filled, 0);
+        filled -= complete_bytes;
+
+        let last = session.open().rows.drain(..receipt_count).next_back();
         session.changed.notify_all();
         if let Some(confirmed) = last {
             progress.marks().confirmed = confirmed;

@@ -22,11 +22,11 @@ pub(crate) trait Spool {
     /// Its process id.
     fn process(&self) -> u32;
 
-    /// Runs `carry`, and adds the CPU time that the process uses until it is idle.
-    fn measured(&self, carry: impl FnOnce() -> Result<Sent>) -> Result<Sent> {
-        let before = cpu_seconds(self.process())?;
-        let carried = carry()?;
-        Ok(Sent { cpu_seconds: cpu_seconds_at_rest(self.process())? - before, ..carried })
+    /// Runs `transfer`, and adds the CPU time that the process uses until it is idle.
+    fn measured(&self, transfer: impl FnOnce() -> Result<Sent>) -> Result<Sent> {
+        let cpu_before = cpu_seconds(self.process())?;
+        let stats = transfer()?;
+        Ok(Sent { cpu_seconds: cpu_seconds_at_rest(self.process())? - cpu_before, ..stats })
     }
 }
 
@@ -41,12 +41,14 @@ pub(crate) struct Yardstick {
 impl Yardstick {
     /// Starts a baseline process that forwards to `upstream`.
     pub(crate) fn start(upstream: SocketAddr) -> Result<Self> {
-        let (scratch, listen) = (Scratch::new("yardstick"), Port::free());
+        let scratch = Scratch::new("yardstick");
+        let listen = Port::free();
         let mut command = Process::command(std::env::current_exe()?);
         command
             .args(["simplest-spool", "--listen", &listen.address().to_string()])
             .args(["--upstream", &upstream.to_string(), "--database"])
             .arg(scratch.path().join("spool.db"));
+
         let process = Process::spawn("the simplest spool", &mut command, &scratch.path().join("log"));
         until(LISTEN_LIMIT, "the simplest spool", || TcpStream::connect(listen.address()));
         Ok(Self { process, listen, _scratch: scratch })

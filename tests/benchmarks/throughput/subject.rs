@@ -62,8 +62,9 @@ impl Subject {
     }
 
     /// Starts an agent that forwards to a [`Subject::hub`], which it reaches at this address.
-    pub(crate) fn before_hub(at: SocketAddr) -> Self {
-        let hub = format!("  {HUB}:\n    listen: {{ stomp: \"{at}\" }}\n    spool: {{ dir: /nowhere }}\n");
+    pub(crate) fn before_hub(address: SocketAddr) -> Self {
+        let hub =
+            format!("  {HUB}:\n    listen: {{ stomp: \"{address}\" }}\n    spool: {{ dir: /nowhere }}\n");
         Self::start(EDGE, QUEUE, "", &[&format!("forward: {{ to: {HUB} }}")], &hub)
     }
 
@@ -80,16 +81,26 @@ impl Subject {
         Self::start(HUB, QUEUE, &brokers, &["forward: { to: up }"], &edge)
     }
 
-    fn start(name: &'static str, queue: &str, brokers: &str, rest: &[&str], others: &str) -> Self {
-        let (scratch, station) = (Scratch::new("bench"), NodeFixture::new(name));
+    fn start(
+        name: &'static str,
+        queue: &str,
+        brokers: &str,
+        extra_settings: &[&str],
+        other_agents: &str,
+    ) -> Self {
+        let scratch = Scratch::new("bench");
+        let node = NodeFixture::new(name);
+
         // The largest backlogs exceed the default size.
-        let entry = station.entry(&scratch, rest).replace("spool: { ", "spool: { max_size: 16GiB, ");
-        let topology =
-            format!("mesh: bench\nself_metrics: off\nqueue: {queue}\n{brokers}agents:\n{entry}{others}");
+        let entry = node.entry(&scratch, extra_settings).replace("spool: { ", "spool: { max_size: 16GiB, ");
+        let topology = format!(
+            "mesh: bench\nself_metrics: off\nqueue: {queue}\n{brokers}agents:\n{entry}{other_agents}"
+        );
         let topology = scratch.write("topology.yaml", &topology);
-        let agent = station.start(&topology, &scratch);
+
+        let agent = node.start(&topology, &scratch);
         let folder = scratch.path().join(name);
-        Self { agent, station, topology, folder, _scratch: scratch }
+        Self { agent, station: node, topology, folder, _scratch: scratch }
     }
 
     /// Its STOMP address.
@@ -120,20 +131,30 @@ impl Subject {
     /// Waits until its backlog of `lines` lines has drained. The result covers the time since the first
     /// scrape that showed fewer lines.
     pub(crate) fn watch_drain(&self, lines: u64) -> Result<Sent> {
-        let (deadline, mut begun) = (Instant::now() + DRAIN_LIMIT, None);
+        let deadline = Instant::now() + DRAIN_LIMIT;
+        let mut first_progress = None;
+
         loop {
             let backlog = self.metric("packetboat_backlog_metrics");
-            if backlog < lines as f64 && begun.is_none() {
-                begun = Some((backlog, Instant::now()));
+            if backlog < lines as f64 && first_progress.is_none() {
+                first_progress = Some((backlog, Instant::now()));
             }
-            if let (true, Some((left, start))) = (backlog == 0.0, begun) {
+
+            if backlog == 0.0
+                && let Some((initial_backlog, start)) = first_progress
+            {
                 #[expect(
                     clippy::cast_possible_truncation,
                     clippy::cast_sign_loss,
                     reason = "a count of lines"
                 )]
-                return Ok(Sent { lines: left as u64, elapsed: start.elapsed(), cpu_seconds: 0.0 });
+                return Ok(Sent {
+                    lines: initial_backlog as u64,
+                    elapsed: start.elapsed(),
+                    cpu_seconds: 0.0,
+                });
             }
+
             ensure!(Instant::now() < deadline, "{backlog} of {lines} lines are left");
             thread::sleep(BETWEEN_SCRAPES);
         }

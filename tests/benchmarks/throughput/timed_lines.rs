@@ -46,6 +46,7 @@ impl TimedLines {
         open_session(&mut stream)?;
         let mut receipts = stream.try_clone()?;
         thread::spawn(move || io::copy(&mut receipts, &mut io::sink()));
+
         self.pace(|text| {
             stream.write_all(format!("SEND\ndestination:{QUEUE}\nreceipt:1\n\n{text}\0").as_bytes())
         })
@@ -53,20 +54,23 @@ impl TimedLines {
 
     fn pace(&self, mut write: impl FnMut(&str) -> io::Result<()>) -> Result<Vec<Instant>> {
         let count = self.count();
-        let mut departures = Vec::with_capacity(count);
-        let (start, mut text) = (Instant::now(), String::new());
-        while departures.len() < count {
+        let mut send_times = Vec::with_capacity(count);
+        let start = Instant::now();
+        let mut text = String::new();
+
+        while send_times.len() < count {
             let due = usize::try_from(start.elapsed().as_micros())? * RATE / 1_000_000;
             text.clear();
-            for number in departures.len()..due.min(count) {
+            for number in send_times.len()..due.min(count) {
                 writeln!(text, "bench.host{:04}.timed {number} {TIMESTAMP}", number % 500)?;
             }
+
             let now = Instant::now();
             write(&text)?;
-            departures.resize(due.min(count).max(departures.len()), now);
+            send_times.resize(due.min(count).max(send_times.len()), now);
             thread::sleep(TICK);
         }
-        Ok(departures)
+        Ok(send_times)
     }
 
     /// Notes the arrival of the timed lines in `body`. Other lines do not count.
@@ -86,14 +90,15 @@ impl TimedLines {
     }
 
     /// Waits for all lines, and returns their latencies in ascending order.
-    pub(crate) fn delays(&self, departures: &[Instant]) -> Result<Vec<Duration>> {
+    pub(crate) fn delays(&self, send_times: &[Instant]) -> Result<Vec<Duration>> {
         until(ARRIVAL_LIMIT, "the timed lines", || {
             let arrived = self.arrived_count();
-            when(arrived == departures.len(), arrived)
+            when(arrived == send_times.len(), arrived)
         });
-        let mut delays = Vec::with_capacity(departures.len());
-        for (departure, arrival) in departures.iter().zip(&*self.lock()) {
-            delays.push(arrival.context("a line came without its number")?.duration_since(*departure));
+
+        let mut delays = Vec::with_capacity(send_times.len());
+        for (sent_at, arrival) in send_times.iter().zip(&*self.lock()) {
+            delays.push(arrival.context("a line came without its number")?.duration_since(*sent_at));
         }
         delays.sort_unstable();
         Ok(delays)

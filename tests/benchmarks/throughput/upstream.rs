@@ -11,7 +11,9 @@ use std::time::{Duration, Instant};
 use ::tests::ports::Port;
 use ::tests::wait::{until, when};
 use anyhow::{Result, ensure};
-use memchr::{memchr, memchr_iter, memmem};
+use memchr::{memchr, memmem};
+
+use crate::lines::count_body_lines;
 
 /// The minimum free space in the buffer before a read.
 const READ_BYTES: usize = 1024 * 1024;
@@ -63,12 +65,16 @@ impl Upstream {
     /// Like [`Upstream::start`], but calls `watch` with each SEND body before sending the receipt.
     pub(crate) fn watched(port: &Port, watch: impl Fn(&[u8]) + Send + Sync + 'static) -> Self {
         let watch: Arc<Watcher> = Arc::new(watch);
-        let (listener, address) = (port.listen(), port.address());
+        let listener = port.listen();
+        let address = port.address();
         let upstream = Self { address, counts: Arc::default(), stopped: Arc::default() };
-        let (counts, stopped) = (Arc::clone(&upstream.counts), Arc::clone(&upstream.stopped));
+
+        let counts = Arc::clone(&upstream.counts);
+        let stopped = Arc::clone(&upstream.stopped);
         thread::spawn(move || {
             for connection in listener.incoming().take_while(|_| !stopped.load(Ordering::SeqCst)).flatten() {
-                let (counts, watch) = (Arc::clone(&counts), Arc::clone(&watch));
+                let counts = Arc::clone(&counts);
+                let watch = Arc::clone(&watch);
                 thread::spawn(move || serve(connection, &counts, &*watch));
             }
         });
@@ -105,7 +111,10 @@ impl Drop for Upstream {
 /// Serves one session until it closes. The agent sees an error in the stub as a disconnect.
 fn serve(mut connection: TcpStream, counts: &Mutex<Counts>, watch: &Watcher) -> Result<()> {
     connection.set_nodelay(true)?;
-    let (mut buffer, mut filled, mut answers) = (vec![0; 4 * READ_BYTES], 0, Vec::new());
+    let mut buffer = vec![0; 4 * READ_BYTES];
+    let mut filled = 0;
+    let mut responses = Vec::new();
+
     loop {
         if buffer.len() - filled < READ_BYTES {
             buffer.resize(2 * buffer.len(), 0);
@@ -115,67 +124,77 @@ fn serve(mut connection: TcpStream, counts: &Mutex<Counts>, watch: &Watcher) -> 
             return Ok(());
         }
         filled += read;
-        let mut used = 0;
-        let mut came = Received::default();
-        while let Some(bytes) = take_frame(&buffer[used..filled], &mut came, &mut answers, watch)? {
-            used += bytes;
+
+        let mut parsed_bytes = 0;
+        let mut increment = Received::default();
+        while let Some(bytes) =
+            take_frame(&buffer[parsed_bytes..filled], &mut increment, &mut responses, watch)?
+        {
+            parsed_bytes += bytes;
         }
-        buffer.copy_within(used..filled, 0);
-        filled -= used;
-        count(&came, counts);
-        connection.write_all(&answers)?;
-        answers.clear();
+        buffer.copy_within(parsed_bytes..filled, 0);
+        filled -= parsed_bytes;
+
+        count(&increment, counts);
+        connection.write_all(&responses)?;
+        responses.clear();
     }
 }
 
-fn count(came: &Received, counts: &Mutex<Counts>) {
-    if came.sends == 0 {
+fn count(increment: &Received, counts: &Mutex<Counts>) {
+    if increment.sends == 0 {
         return;
     }
+
     let mut counts = counts.lock().unwrap_or_else(PoisonError::into_inner);
     let now = Instant::now();
     let first = *counts.first.get_or_insert(now);
     let Received { lines, sends, rows, elapsed } = &mut counts.received;
-    *lines += came.lines;
-    *sends += came.sends;
-    *rows += came.rows;
+    *lines += increment.lines;
+    *sends += increment.sends;
+    *rows += increment.rows;
     *elapsed = now - first;
 }
 
 /// Processes the first frame in `bytes` and returns its length. `None` while it is incomplete.
 fn take_frame(
     bytes: &[u8],
-    came: &mut Received,
-    answers: &mut Vec<u8>,
+    increment: &mut Received,
+    responses: &mut Vec<u8>,
     watch: &Watcher,
 ) -> Result<Option<usize>> {
-    let blank = bytes.iter().take_while(|&&byte| byte == b'\n').count();
-    let frame = &bytes[blank..];
-    let Some(head_end) = memmem::find(frame, b"\n\n") else { return Ok((blank > 0).then_some(blank)) };
+    let head_start = bytes.iter().take_while(|&&byte| byte == b'\n').count();
+    let frame = &bytes[head_start..];
+    let Some(head_end) = memmem::find(frame, b"\n\n") else {
+        // Consume the heartbeats before an incomplete frame.
+        return Ok(if head_start > 0 { Some(head_start) } else { None });
+    };
     let head = &frame[..head_end + 1];
-    let body_at = head_end + 2;
+
+    let body_start = head_end + 2;
     let length = header(head, "content-length").map_or(Ok(0), str::parse::<usize>)?;
-    let Some(end) = frame.get(body_at + length) else { return Ok(None) };
+    let Some(end) = frame.get(body_start + length) else { return Ok(None) };
     ensure!(*end == 0, "a frame does not end in NUL");
+
     if head.starts_with(b"SEND\n") {
-        let body = &frame[body_at..body_at + length];
+        let body = &frame[body_start..body_start + length];
         watch(body);
-        take_send(head, body, came, answers)?;
+        take_send(head, body, increment, responses)?;
     } else if head.starts_with(b"CONNECT\n") || head.starts_with(b"STOMP\n") {
-        answers.extend_from_slice(b"CONNECTED\nversion:1.2\nserver:test\nheart-beat:0,0\n\n\0");
+        responses.extend_from_slice(b"CONNECTED\nversion:1.2\nserver:test\nheart-beat:0,0\n\n\0");
     }
-    Ok(Some(blank + body_at + length + 1))
+    Ok(Some(head_start + body_start + length + 1))
 }
 
-fn take_send(head: &[u8], body: &[u8], came: &mut Received, answers: &mut Vec<u8>) -> Result<()> {
+fn take_send(head: &[u8], body: &[u8], increment: &mut Received, responses: &mut Vec<u8>) -> Result<()> {
     if let Some((first, last)) = header(head, "packetboat-seq").and_then(|numbers| numbers.split_once('-')) {
-        came.rows += last.parse::<u64>()? + 1 - first.parse::<u64>()?;
+        increment.rows += last.parse::<u64>()? + 1 - first.parse::<u64>()?;
     }
-    came.sends += 1;
-    let has_open_end = body.last().is_some_and(|&byte| byte != b'\n');
-    came.lines += memchr_iter(b'\n', body).count() as u64 + u64::from(has_open_end);
+    increment.sends += 1;
+    increment.lines += count_body_lines(body);
+
     if let Some(id) = header(head, "receipt") {
-        answers.extend_from_slice(format!("RECEIPT\nreceipt-id:{id}\n\n\0").as_bytes());
+        responses.extend_from_slice(format!("RECEIPT\nreceipt-id:{id}\n\n\0").as_bytes());
     }
     Ok(())
 }
@@ -184,7 +203,8 @@ fn take_send(head: &[u8], body: &[u8], came: &mut Received, answers: &mut Vec<u8
 fn header<'a>(head: &'a [u8], name: &str) -> Option<&'a str> {
     let mut rest = head;
     while let Some(end) = memchr(b'\n', rest) {
-        let (line, after) = (&rest[..end], &rest[end + 1..]);
+        let line = &rest[..end];
+        let after = &rest[end + 1..];
         if let Some(value) = line.strip_prefix(name.as_bytes()).and_then(|value| value.strip_prefix(b":")) {
             return std::str::from_utf8(value).ok();
         }
@@ -200,16 +220,20 @@ mod tests {
     #[test]
     fn the_upstream_counts_rows_and_lines_and_answers_only_complete_frames() {
         let frame = b"\nSEND\ndestination:/queue/graphite\nreceipt:7\npacketboat-seq:3-5\ncontent-length:11\n\na 1 1\nb 2 2\0rest";
-        let whole = frame.len() - 4;
-        for cut in 1..whole {
-            let (mut came, mut answers) = (Received::default(), Vec::new());
-            let taken = take_frame(&frame[..cut], &mut came, &mut answers, &|_| ()).unwrap();
-            assert!(taken.is_none_or(|bytes| bytes == 1), "cut at {cut}");
-            assert_eq!((came.sends, answers.len()), (0, 0), "cut at {cut}");
+        let frame_length = frame.len() - 4;
+
+        for cut in 1..frame_length {
+            let mut increment = Received::default();
+            let mut responses = Vec::new();
+            let parsed_bytes = take_frame(&frame[..cut], &mut increment, &mut responses, &|_| ()).unwrap();
+            assert!(parsed_bytes.is_none_or(|bytes| bytes == 1), "cut at {cut}");
+            assert_eq!((increment.sends, responses.len()), (0, 0), "cut at {cut}");
         }
-        let (mut came, mut answers) = (Received::default(), Vec::new());
-        assert_eq!(take_frame(frame, &mut came, &mut answers, &|_| ()).unwrap(), Some(whole));
-        assert_eq!((came.lines, came.rows, came.sends), (2, 3, 1));
-        assert_eq!(answers, b"RECEIPT\nreceipt-id:7\n\n\0");
+
+        let mut increment = Received::default();
+        let mut responses = Vec::new();
+        assert_eq!(take_frame(frame, &mut increment, &mut responses, &|_| ()).unwrap(), Some(frame_length));
+        assert_eq!((increment.lines, increment.rows, increment.sends), (2, 3, 1));
+        assert_eq!(responses, b"RECEIPT\nreceipt-id:7\n\n\0");
     }
 }

@@ -22,14 +22,15 @@ pub(crate) fn cpu_seconds(id: u32) -> Result<f64> {
 /// As [`cpu_seconds`], but waits until the process is idle, so that postponed work counts too.
 pub(crate) fn cpu_seconds_at_rest(id: u32) -> Result<f64> {
     let deadline = Instant::now() + REST_LIMIT;
-    let mut before = cpu_seconds(id)?;
+    let mut previous_cpu = cpu_seconds(id)?;
+
     loop {
         thread::sleep(REST);
-        let now = cpu_seconds(id)?;
-        if now - before <= REST_CPU_SECONDS || Instant::now() >= deadline {
-            return Ok(now);
+        let current_cpu = cpu_seconds(id)?;
+        if current_cpu - previous_cpu <= REST_CPU_SECONDS || Instant::now() >= deadline {
+            return Ok(current_cpu);
         }
-        before = now;
+        previous_cpu = current_cpu;
     }
 }
 
@@ -85,6 +86,7 @@ pub(crate) fn forget_peak_rss(id: u32) -> Result<()> {
 fn status_mib(id: u32, key: &str) -> Result<f64> {
     let path = format!("/proc/{id}/status");
     let status = fs::read_to_string(&path).with_context(|| path.clone())?;
+
     let line = status.lines().find_map(|line| line.strip_prefix(key));
     let kib = line.and_then(|line| line.trim().strip_suffix(" kB"));
     let kib = kib.with_context(|| format!("no {key} in {path}"))?;

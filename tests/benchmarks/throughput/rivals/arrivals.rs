@@ -25,8 +25,9 @@ impl Stamps {
     /// Records that these lines are sent now.
     pub(crate) fn stamp(&self, lines: std::ops::Range<usize>) {
         let now = self.micros(Instant::now());
-        for sent in self.sent.get(lines).into_iter().flatten() {
-            sent.store(now, Ordering::Relaxed);
+        let Some(send_times) = self.sent.get(lines) else { return };
+        for send_time in send_times {
+            send_time.store(now, Ordering::Relaxed);
         }
     }
 
@@ -65,13 +66,8 @@ impl Arrivals {
 
     /// As [`Arrivals::new`], and also records the delay of each line.
     pub(crate) fn timed(stamps: Stamps) -> Self {
-        Self { stamps: Some(stamps), ..Self::new(0) }.with_room()
-    }
-
-    fn with_room(mut self) -> Self {
-        let lines = self.stamps.as_ref().map_or(0, |stamps| stamps.sent.len());
-        self.seen = vec![0; lines.div_ceil(64)];
-        self
+        let lines = stamps.sent.len();
+        Self { stamps: Some(stamps), ..Self::new(lines) }
     }
 
     /// The record of when lines were sent, for the sender to fill.
@@ -93,21 +89,30 @@ impl Arrivals {
 
     /// Records one line. A line without a number counts as foreign.
     pub(crate) fn enter(&mut self, number: Option<usize>, now: Instant) {
-        let place = number.and_then(|number| Some((number, self.seen.get_mut(number / 64)?)));
-        let Some((number, word)) = place else {
+        let Some(number) = number else {
             self.foreign += 1;
             return;
         };
+        let Some(word) = self.seen.get_mut(number / 64) else {
+            self.foreign += 1;
+            return;
+        };
+
         let bit = 1 << (number % 64);
         if *word & bit != 0 {
             self.twice += 1;
             return;
         }
         *word |= bit;
+
         self.lines += 1;
         self.first.get_or_insert(now);
         self.last = Some(now);
-        self.on_the_way.extend(self.stamps.as_ref().and_then(|stamps| stamps.micros_since(number, now)));
+        if let Some(send_times) = &self.stamps
+            && let Some(latency) = send_times.micros_since(number, now)
+        {
+            self.on_the_way.push(latency);
+        }
     }
 
     /// Returns a latency quantile. A `share` of 0.5 gives the median.
@@ -115,8 +120,8 @@ impl Arrivals {
         let mut sorted = self.on_the_way.clone();
         sorted.sort_unstable();
         #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "a place in the list")]
-        let place = ((sorted.len().max(1) - 1) as f64 * share) as usize;
-        sorted.get(place).copied().map(Duration::from_micros)
+        let index = ((sorted.len().max(1) - 1) as f64 * share) as usize;
+        sorted.get(index).copied().map(Duration::from_micros)
     }
 }
 
@@ -127,7 +132,9 @@ mod tests {
 
     fn lines(numbers: impl IntoIterator<Item = usize>) -> Vec<u8> {
         let mut text = Vec::new();
-        numbers.into_iter().for_each(|number| append_line(number, &mut text));
+        for number in numbers {
+            append_line(number, &mut text);
+        }
         text
     }
 
@@ -138,6 +145,7 @@ mod tests {
         arrivals.take(lines([99]).trim_ascii_end());
         arrivals.take(&lines([7, 5_000]));
         arrivals.take(b"\nnoise 1 2\n");
+
         assert_eq!((arrivals.lines, arrivals.twice, arrivals.foreign), (51, 1, 2));
         assert!(arrivals.first <= arrivals.last);
     }
@@ -146,9 +154,11 @@ mod tests {
     fn the_latency_is_measured_for_each_line() {
         let mut arrivals = Arrivals::timed(Stamps::new(100));
         arrivals.stamps().unwrap().stamp(0..100);
+
         arrivals.take(&lines(0..99));
         let late = Instant::now() + Duration::from_secs(5);
         arrivals.enter(Some(99), late);
+
         assert!(arrivals.quantile(0.5).unwrap() < Duration::from_secs(4));
         assert!(arrivals.quantile(1.0).unwrap() > Duration::from_secs(4));
     }

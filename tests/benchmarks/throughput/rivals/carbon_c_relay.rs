@@ -23,13 +23,14 @@ pub(super) const RIVAL: Rival = Rival {
     server: || Program::server("carbon-c-relay", command),
 };
 
-fn command(place: &Place) -> Command {
+fn command(environment: &Place) -> Command {
     let configuration = format!(
         "listen type linemode {} proto tcp;\ncluster up forward {};\nmatch * send to up stop;\n",
-        place.input.address(),
-        place.output.address(),
+        environment.input.address(),
+        environment.output.address(),
     );
-    let configuration = place.write("relay.conf", &configuration);
+    let configuration = environment.write("relay.conf", &configuration);
+
     let mut command = Process::command(installed("carbon-c-relay"));
     // `-s` turns its own statistics off. `-E` keeps idle connections open.
     command.arg("-f").arg(configuration).args(["-s", "-E", "-w", "2", "-b", "2500", "-q", QUEUE]);

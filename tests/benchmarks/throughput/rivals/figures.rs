@@ -40,19 +40,19 @@ impl Figures {
     }
 
     /// Records why a result is missing. Reasons are deduplicated across runs.
-    pub(crate) fn fault(&mut self, rival: &Rival, fault: String) {
+    pub(crate) fn fault(&mut self, rival: &Rival, error: String) {
         let note = self.notes.iter_mut().find(|note| note.rival == rival.name);
-        if let Some(note) = note.filter(|note| !note.faults.contains(&fault)) {
-            note.faults.push(fault);
+        if let Some(note) = note
+            && !note.faults.contains(&error)
+        {
+            note.faults.push(error);
         }
     }
 
     /// Adds the value of one run.
     pub(crate) fn add(&mut self, rival: &Rival, group: &'static str, unit: &'static str, value: f64) {
-        let of =
-            |figure: &&mut Figure| (figure.rival, figure.group, figure.unit) == (rival.name, group, unit);
-        match self.figures.iter_mut().find(of) {
-            Some(figure) => figure.values.push(value),
+        match self.figures.iter_mut().find(|result| result.has_key(rival.name, group, unit)) {
+            Some(result) => result.values.push(value),
             None => self.figures.push(Figure { rival: rival.name, group, unit, values: vec![value] }),
         }
     }
@@ -60,15 +60,18 @@ impl Figures {
     /// One table for each group, with a line for each rival. Notes on each rival follow.
     pub(crate) fn tables(&self) -> String {
         let mut text = String::new();
-        for group in distinct(self.figures.iter().map(|figure| figure.group)) {
-            let units = distinct(self.figures.iter().filter(|one| one.group == group).map(|one| one.unit));
+        for group in distinct(self.figures.iter().map(|result| result.group)) {
+            let units = distinct(
+                self.figures.iter().filter(|result| result.group == group).map(|result| result.unit),
+            );
             self.table(group, &units, &mut text);
         }
+
         for note in &self.notes {
             let Note { rival, version, durability, faults } = note;
             line(&mut text, &format!("{rival} ({version}): {durability}"));
-            for fault in faults {
-                line(&mut text, &format!("  not measured: {fault}"));
+            for error in faults {
+                line(&mut text, &format!("  not measured: {error}"));
             }
         }
         text
@@ -77,17 +80,21 @@ impl Figures {
     fn table(&self, group: &str, units: &[&str], text: &mut String) {
         let head: String = units.iter().map(|unit| format!(" {unit:>26}")).collect();
         line(text, &format!("{group:<36}{head}"));
+
         for note in &self.notes {
-            let figure = |unit: &&str| {
-                self.figures.iter().find(|one| (one.rival, one.group, one.unit) == (note.rival, group, *unit))
-            };
-            let cells: Vec<_> = units.iter().map(figure).collect();
-            if cells.iter().any(Option::is_some) {
-                let cell =
-                    |figure: &Option<&Figure>| format!(" {:>26}", figure.map_or("-".into(), Figure::text));
-                let cells: String = cells.iter().map(cell).collect();
-                line(text, &format!("{:<36}{cells}", note.rival));
+            let results: Vec<_> = units
+                .iter()
+                .map(|unit| self.figures.iter().find(|result| result.has_key(note.rival, group, unit)))
+                .collect();
+            if results.iter().all(Option::is_none) {
+                continue;
             }
+
+            let cells: String = results
+                .iter()
+                .map(|result| format!(" {:>26}", result.map_or("-".into(), Figure::text)))
+                .collect();
+            line(text, &format!("{:<36}{cells}", note.rival));
         }
         line(text, "");
     }
@@ -97,18 +104,21 @@ impl Figures {
         let mut text = String::new();
         for note in &self.notes {
             let Note { rival, version, durability, faults } = note;
-            for Figure { group, unit, values, .. } in self.figures.iter().filter(|one| one.rival == *rival) {
+            for Figure { group, unit, values, .. } in
+                self.figures.iter().filter(|result| result.rival == *rival)
+            {
                 let (median, min, max) = spread(values);
-                let figure = json!({
+                let object = json!({
                     "rival": rival, "version": version, "durability": durability, "group": group, "unit": unit,
                     "median": median, "min": min, "max": max, "values": values,
                 });
-                line(&mut text, &figure.to_string());
+                line(&mut text, &object.to_string());
             }
-            for fault in faults {
+
+            for error in faults {
                 line(
                     &mut text,
-                    &json!({ "rival": rival, "version": version, "not_measured": fault }).to_string(),
+                    &json!({ "rival": rival, "version": version, "not_measured": error }).to_string(),
                 );
             }
         }
@@ -117,22 +127,27 @@ impl Figures {
 }
 
 impl Figure {
+    fn has_key(&self, rival: &str, group: &str, unit: &str) -> bool {
+        self.rival == rival && self.group == group && self.unit == unit
+    }
+
     fn text(&self) -> String {
-        let (median, least, most) = spread(&self.values);
+        let (median, min, max) = spread(&self.values);
         match self.values.len() {
             1 => short(median),
-            _ => format!("{} ({} .. {})", short(median), short(least), short(most)),
+            _ => format!("{} ({} .. {})", short(median), short(min), short(max)),
         }
     }
 }
 
-fn distinct<'a>(all: impl Iterator<Item = &'a str>) -> Vec<&'a str> {
-    all.fold(Vec::new(), |mut seen, one| {
-        if !seen.contains(&one) {
-            seen.push(one);
+fn distinct<'a>(names: impl Iterator<Item = &'a str>) -> Vec<&'a str> {
+    let mut unique_names = Vec::new();
+    for name in names {
+        if !unique_names.contains(&name) {
+            unique_names.push(name);
         }
-        seen
-    })
+    }
+    unique_names
 }
 
 fn line(text: &mut String, line: &str) {
@@ -147,21 +162,24 @@ mod tests {
 
     #[test]
     fn the_table_shows_all_rivals() {
-        let (one, other) = (carbon_c_relay::RIVAL, vmagent::RIVAL);
-        let mut figures = Figures::default();
-        figures.introduce(&one, "1".to_owned());
-        figures.introduce(&other, "2".to_owned());
+        let first = carbon_c_relay::RIVAL;
+        let second = vmagent::RIVAL;
+        let mut results = Figures::default();
+        results.introduce(&first, "1".to_owned());
+        results.introduce(&second, "2".to_owned());
         for lines in [100.0, 300.0, 200.0] {
-            figures.add(&one, "drain", "lines/s", lines);
+            results.add(&first, "drain", "lines/s", lines);
         }
-        figures.add(&other, "drain", "missing", 7.0);
-        figures.fault(&other, "it ended".to_owned());
-        let tables = figures.tables();
+        results.add(&second, "drain", "missing", 7.0);
+        results.fault(&second, "it ended".to_owned());
+
+        let tables = results.tables();
         assert!(tables.contains("200 (100 .. 300)") && tables.contains("not measured: it ended"), "{tables}");
+
         let lines: Vec<serde_json::Value> =
-            figures.json_lines().lines().map(|line| serde_json::from_str(line).unwrap()).collect();
+            results.json_lines().lines().map(|line| serde_json::from_str(line).unwrap()).collect();
         assert_eq!(lines.len(), 3);
-        assert_eq!((&lines[0]["rival"], &lines[0]["median"]), (&json!(one.name), &json!(200.0)));
+        assert_eq!((&lines[0]["rival"], &lines[0]["median"]), (&json!(first.name), &json!(200.0)));
         assert_eq!((&lines[2]["version"], &lines[2]["not_measured"]), (&json!("2"), &json!("it ended")));
     }
 }

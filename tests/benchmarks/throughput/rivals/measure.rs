@@ -26,11 +26,13 @@ const BLOCK_BYTES: u64 = 512;
 /// Measures one rival once.
 pub(crate) fn measure(rival: &Rival, payloads: &mut Payloads, figures: &mut Figures) -> Result<()> {
     payloads.prepare(rival);
-    let mut measured = Measured { rival, payloads, figures, peak_rss_mib: 0.0 };
-    measured.live().context("live")?;
-    measured.outage().context("way out down")?;
-    measured.restart().context("start with a backlog")?;
-    let peak = measured.peak_rss_mib;
+    let mut run = Measured { rival, payloads, figures, peak_rss_mib: 0.0 };
+
+    run.live().context("live")?;
+    run.outage().context("way out down")?;
+    run.restart().context("start with a backlog")?;
+
+    let peak = run.peak_rss_mib;
     figures.add(rival, "memory", "peak RSS MiB", peak);
     Ok(())
 }
@@ -48,18 +50,20 @@ impl Measured<'_> {
     fn live(&mut self) -> Result<()> {
         let mut server = (self.rival.server)();
         let sink = self.start_with_sink(server.as_mut())?;
-        let before = settle(&server.process_ids())?;
+
+        let cpu_before = settle(&server.process_ids())?;
         let start = Instant::now();
         let sent = self.payloads.send(self.rival, server.way_in())?;
         sink.wait_for_lines(lines(sent.lines), FIRST_LIMIT);
-        let cpu_seconds = settle(&server.process_ids())? - before;
+        let cpu_seconds = settle(&server.process_ids())? - cpu_before;
         self.came_out("live", start, lines(sent.lines), cpu_seconds, &sink.arrivals());
 
-        let paced = self.rival.paced_rate * PACED_SECONDS;
-        sink.expect(Arrivals::timed(Stamps::new(paced)));
+        let paced_lines = self.rival.paced_rate * PACED_SECONDS;
+        sink.expect(Arrivals::timed(Stamps::new(paced_lines)));
         let start = Instant::now();
-        send_paced(self.rival, server.way_in(), paced, &sink)?;
-        sink.wait_for_lines(paced, FIRST_LIMIT);
+        send_paced(self.rival, server.way_in(), paced_lines, &sink)?;
+        sink.wait_for_lines(paced_lines, FIRST_LIMIT);
+
         let arrivals = sink.arrivals();
         let last = arrivals.last.context("nothing of a paced stream came out")?;
         self.add("latency", "lines/s", arrivals.lines as f64 / (last - start).as_secs_f64());
@@ -67,7 +71,7 @@ impl Measured<'_> {
             let delay = arrivals.quantile(share).context("nothing was timed")?;
             self.add("latency", unit, delay.as_secs_f64() * 1e3);
         }
-        self.add("latency", "missing", (paced - arrivals.lines) as f64);
+        self.add("latency", "missing", (paced_lines - arrivals.lines) as f64);
         self.note_memory(server.as_ref())
     }
 
@@ -75,16 +79,18 @@ impl Measured<'_> {
     fn outage(&mut self) -> Result<()> {
         let mut server = (self.rival.server)();
         server.start()?;
-        let before = settle(&server.process_ids())?;
+
+        let cpu_before = settle(&server.process_ids())?;
         let sent = self.payloads.send(self.rival, server.way_in())?;
-        let cpu_seconds = settle(&server.process_ids())? - before;
+        let cpu_seconds = settle(&server.process_ids())? - cpu_before;
         self.add("way out down", "lines/s", sent.per_second());
         self.add("way out down", "CPU s/M lines", cpu_seconds * 1e6 / sent.lines_f64());
 
-        let before = cpu_seconds_of(server.as_ref())?;
+        let cpu_before = cpu_seconds_of(server.as_ref())?;
         let sink = Sink::open(self.rival.way_out, server.way_out(), self.rival.lines * 2)?;
         sink.wait_for_lines(lines(sent.lines), FIRST_LIMIT);
-        let cpu_seconds = settle(&server.process_ids())? - before;
+        let cpu_seconds = settle(&server.process_ids())? - cpu_before;
+
         let arrivals = sink.arrivals();
         let start = arrivals.first.context("nothing was drained")?;
         self.came_out("drain", start, lines(sent.lines), cpu_seconds, &arrivals);
@@ -96,20 +102,23 @@ impl Measured<'_> {
         let mut server = (self.rival.server)();
         server.start()?;
         settle(&server.process_ids())?;
-        let empty = disk_bytes(server.folder());
+        let empty_bytes = disk_bytes(server.folder());
+
         let sent = self.payloads.send(self.rival, server.way_in())?;
         settle(&server.process_ids())?;
         self.note_memory(server.as_ref())?;
+
         server.stop()?;
-        let bytes = disk_bytes(server.folder()).saturating_sub(empty);
+        let bytes = disk_bytes(server.folder()).saturating_sub(empty_bytes);
         self.add("way out down", "B/line on disk", bytes as f64 / sent.lines_f64());
 
         let sink = Sink::open(self.rival.way_out, server.way_out(), self.rival.lines * 2)?;
         let start = Instant::now();
         server.start()?;
-        let limit = if self.rival.forgets { LOST_LIMIT } else { FIRST_LIMIT };
-        sink.wait_for_lines(lines(sent.lines), limit);
+        let timeout = if self.rival.forgets { LOST_LIMIT } else { FIRST_LIMIT };
+        sink.wait_for_lines(lines(sent.lines), timeout);
         settle(&server.process_ids())?;
+
         let arrivals = sink.arrivals();
         let group = "start with a backlog";
         self.add(group, "lines", sent.lines_f64());
@@ -125,6 +134,7 @@ impl Measured<'_> {
     fn start_with_sink(&self, server: &mut dyn Server) -> Result<Sink> {
         let way_out = self.rival.way_out;
         let open = |server: &dyn Server| Sink::open(way_out, server.way_out(), self.rival.lines * 2);
+
         let sink = if way_out.dials() {
             server.start()?;
             open(server)?
@@ -133,6 +143,7 @@ impl Measured<'_> {
             server.start()?;
             sink
         };
+
         if way_out.greets() {
             sink.wait_until_connected()?;
         }
@@ -149,10 +160,11 @@ impl Measured<'_> {
         arrivals: &Arrivals,
     ) {
         if let Some(last) = arrivals.last {
-            let came = Sent { lines: arrivals.lines as u64, elapsed: last - start, cpu_seconds };
-            self.add(group, "lines/s", came.per_second());
-            self.add(group, "CPU s/M lines", came.cpu_seconds_per_million());
+            let transfer = Sent { lines: arrivals.lines as u64, elapsed: last - start, cpu_seconds };
+            self.add(group, "lines/s", transfer.per_second());
+            self.add(group, "CPU s/M lines", transfer.cpu_seconds_per_million());
         }
+
         self.add(group, "missing", sent.saturating_sub(arrivals.lines) as f64);
         self.add(group, "twice", arrivals.twice as f64);
         if arrivals.foreign > 0 {
@@ -180,10 +192,17 @@ fn lines(count: u64) -> usize {
 
 /// The disk space of all files below `folder`, in bytes. Holes in files do not count.
 fn disk_bytes(folder: &Path) -> u64 {
-    // A file that disappears meanwhile does not count.
-    let entries = std::fs::read_dir(folder).into_iter().flatten().flatten();
-    entries
-        .filter_map(|entry| Some((entry.path(), entry.metadata().ok()?)))
-        .map(|(path, about)| if about.is_dir() { disk_bytes(&path) } else { about.blocks() * BLOCK_BYTES })
-        .sum()
+    let Ok(entries) = std::fs::read_dir(folder) else { return 0 };
+
+    let mut bytes = 0;
+    for entry in entries.flatten() {
+        // A file that disappears meanwhile does not count.
+        let Ok(metadata) = entry.metadata() else { continue };
+        if metadata.is_dir() {
+            bytes += disk_bytes(&entry.path());
+        } else {
+            bytes += metadata.blocks() * BLOCK_BYTES;
+        }
+    }
+    bytes
 }

@@ -18,7 +18,7 @@ const OURS: Rival = Rival {
     lines: 4_000_000,
     paced_rate: 10_000,
     forgets: false,
-    server: || Program::server("packetboat", |place| command(place, "graphite")),
+    server: || Program::server("packetboat", |environment| command(environment, "graphite")),
 };
 
 pub(super) const RIVALS: [Rival; 3] = [
@@ -32,7 +32,7 @@ pub(super) const RIVALS: [Rival; 3] = [
         name: "Packetboat, 500 lines a message",
         durability: "Nothing is lost. A receipt means synced.",
         way_in: WayIn::Stomp { lines_per_message: 500 },
-        server: || Program::server("packetboat", |place| command(place, "stomp")),
+        server: || Program::server("packetboat", |environment| command(environment, "stomp")),
         ..OURS
     },
     Rival {
@@ -40,28 +40,28 @@ pub(super) const RIVALS: [Rival; 3] = [
         durability: "Nothing is lost. A receipt means synced.",
         way_in: WayIn::Stomp { lines_per_message: 1 },
         lines: 1_000_000,
-        server: || Program::server("packetboat", |place| command(place, "stomp")),
+        server: || Program::server("packetboat", |environment| command(environment, "stomp")),
         ..OURS
     },
 ];
 
-fn command(place: &Place, listener: &str) -> Command {
-    let topology = place.write("topology.yaml", &topology(place, listener));
+fn command(environment: &Place, listener: &str) -> Command {
+    let topology = environment.write("topology.yaml", &topology(environment, listener));
     let mut command = Process::command(binary());
     command.args(["agent", "edge", "-t"]).arg(topology);
     command
 }
 
-fn topology(place: &Place, listener: &str) -> String {
+fn topology(environment: &Place, listener: &str) -> String {
     format!(
         "mesh: bench\nself_metrics: off\nqueue: {QUEUE}\n\
          brokers:\n  up:\n    urls: [\"stomp://{output}\"]\n\
          agents:\n  edge:\n    listen: {{ {listener}: \"{input}\", http: \"{http}\" }}\n    \
          spool: {{ dir: {folder} }}\n    forward: {{ to: up }}\n",
-        output = place.output.address(),
-        input = place.input.address(),
-        http = place.other.address(),
-        folder = place.data().display(),
+        output = environment.output.address(),
+        input = environment.input.address(),
+        http = environment.other.address(),
+        folder = environment.data().display(),
     )
 }
 

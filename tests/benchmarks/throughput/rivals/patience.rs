@@ -11,6 +11,8 @@ const BETWEEN_PROBES: Duration = Duration::from_millis(5);
 /// A rival is idle if it uses less CPU time than this in a window.
 const QUIET_CPU_SECONDS: f64 = 0.025;
 const WINDOW: Duration = Duration::from_millis(400);
+/// A rival must stay idle for this many consecutive windows.
+const MIN_IDLE_WINDOWS: usize = 2;
 const SETTLE_LIMIT: Duration = Duration::from_secs(20);
 
 /// Calls `probe` until it returns `Some`, or fails after `limit`.
@@ -22,7 +24,7 @@ pub(crate) fn wait_for<T>(
     let start = Instant::now();
     loop {
         match probe()? {
-            Some(found) => return Ok(found),
+            Some(value) => return Ok(value),
             None if start.elapsed() > limit => bail!("waited {limit:?} in vain for {what}"),
             None => thread::sleep(BETWEEN_PROBES),
         }
@@ -33,12 +35,19 @@ pub(crate) fn wait_for<T>(
 /// by then.
 pub(crate) fn settle(process_ids: &[u32]) -> Result<f64> {
     let start = Instant::now();
-    let (mut used, mut quiet_windows) = (tree::cpu_seconds(process_ids)?, 0);
-    while quiet_windows < 2 && start.elapsed() < SETTLE_LIMIT {
+    let mut cpu_seconds = tree::cpu_seconds(process_ids)?;
+    let mut idle_windows = 0;
+
+    while idle_windows < MIN_IDLE_WINDOWS && start.elapsed() < SETTLE_LIMIT {
+        let cpu_before = cpu_seconds;
         thread::sleep(WINDOW);
-        let now = tree::cpu_seconds(process_ids)?;
-        quiet_windows = if now - used < QUIET_CPU_SECONDS { quiet_windows + 1 } else { 0 };
-        used = now;
+        cpu_seconds = tree::cpu_seconds(process_ids)?;
+
+        if cpu_seconds - cpu_before < QUIET_CPU_SECONDS {
+            idle_windows += 1;
+        } else {
+            idle_windows = 0;
+        }
     }
-    Ok(used)
+    Ok(cpu_seconds)
 }

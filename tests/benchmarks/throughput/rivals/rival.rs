@@ -109,8 +109,12 @@ pub(crate) struct Place {
 
 impl Place {
     pub(crate) fn new() -> Self {
-        let [input, output, other] = std::array::from_fn(|_| Port::free());
-        Self { input, output, other, scratch: Scratch::new("rival") }
+        Self {
+            input: Port::free(),
+            output: Port::free(),
+            other: Port::free(),
+            scratch: Scratch::new("rival"),
+        }
     }
 
     /// The data directory, which excludes logs and configuration.
@@ -140,8 +144,8 @@ pub(crate) struct Program {
 
 impl Program {
     pub(crate) fn server(name: &'static str, command: fn(&Place) -> Command) -> Box<dyn Server> {
-        let place = Place::new();
-        Box::new(Self { process: None, name, command, data: place.data(), place })
+        let environment = Place::new();
+        Box::new(Self { process: None, name, command, data: environment.data(), place: environment })
     }
 }
 
@@ -151,6 +155,7 @@ impl Server for Program {
         let mut command = (self.command)(&self.place);
         let log = self.place.path("log");
         let process = self.process.insert(Process::spawn(self.name, &mut command, &log));
+
         let address = self.place.input.address();
         wait_for(START_LIMIT, "it to take connections", || {
             if let Some(status) = process.ended() {
@@ -203,10 +208,12 @@ impl Rival {
     pub(crate) fn version(&self) -> Result<String> {
         let program = (self.program)();
         ensure!(program.is_file(), "{} is not installed", program.display());
+
         let Some(package) = self.package else { return Ok(env!("CARGO_PKG_VERSION").to_owned()) };
         if program.starts_with(of_testing("")) {
             return Ok(std::fs::read_to_string(of_testing(&format!("{package}.version")))?.trim().to_owned());
         }
+
         let output = Command::new("dpkg-query").args(["-W", "-f", "${Version}", package]).output()?;
         let version = String::from_utf8_lossy(&output.stdout).trim().to_owned();
         ensure!(output.status.success() && !version.is_empty(), "dpkg-query does not know {package}");

@@ -47,41 +47,47 @@ pub(crate) fn send_paced(rival: &Rival, to: SocketAddr, lines: usize, sink: &Sin
         WayIn::Plaintext => (rival.paced_rate / 1000).max(1),
         way_in => way_in.lines_per_message().min(PACED_LINES_PER_MESSAGE),
     };
-    let mut clock =
+    let mut pacer =
         Clock { rate: rival.paced_rate, per_message, lines, sent: 0, start: Instant::now(), sink };
+
     match rival.way_in {
         WayIn::Plaintext => {
             let mut stream = connect(to)?;
-            while let Some(lines) = clock.next() {
+            while let Some(lines) = pacer.next() {
                 stream.write_all(&text(lines))?;
             }
             Ok(stream.shutdown(Shutdown::Write)?)
         }
-        WayIn::Stomp { .. } => send_paced_frames(connect(to)?, &mut clock),
+        WayIn::Stomp { .. } => send_paced_frames(connect(to)?, &mut pacer),
     }
 }
 
 /// Sends messages at a fixed rate. Receipts are requested but ignored, so that the rival does the same work per message
 /// as in the throughput test.
-fn send_paced_frames(mut stream: TcpStream, clock: &mut Clock<'_>) -> Result<()> {
+fn send_paced_frames(mut stream: TcpStream, pacer: &mut Clock<'_>) -> Result<()> {
     producer::open_session(&mut stream)?;
-    let mut answers = stream.try_clone()?;
+    let mut responses = stream.try_clone()?;
+
     thread::scope(|threads| {
-        threads.spawn(move || io::copy(&mut answers, &mut io::sink()));
+        threads.spawn(move || io::copy(&mut responses, &mut io::sink()));
+
         let mut send = || {
-            while let Some(lines) = clock.next() {
-                let (number, mut frame) = (lines.start, Vec::new());
+            while let Some(lines) = pacer.next() {
+                let number = lines.start;
+                let mut frame = Vec::new();
                 append_send_to(QUEUE, number, &text(lines), &mut frame);
                 stream.write_all(&frame)?;
             }
+
             // If the session ended now, messages that the rival has not read yet would be lost.
-            clock.sink.wait_for_lines(clock.lines, super::sink::FIRST_LIMIT);
+            pacer.sink.wait_for_lines(pacer.lines, super::sink::FIRST_LIMIT);
             Ok(())
         };
-        let sent = send();
+        let result = send();
+
         // Stop the thread that reads responses.
         stream.shutdown(Shutdown::Both).ok();
-        sent
+        result
     })
 }
 
@@ -101,10 +107,12 @@ impl Clock<'_> {
         if self.sent >= self.lines {
             return None;
         }
+
         let due = Duration::from_secs_f64(self.sent as f64 / self.rate as f64);
         while self.start.elapsed() < due {
             thread::sleep(TICK.min(due.saturating_sub(self.start.elapsed())));
         }
+
         let lines = self.sent..self.sent + self.per_message;
         self.sent = lines.end;
         if let Some(stamps) = self.sink.arrivals().stamps() {
@@ -116,7 +124,9 @@ impl Clock<'_> {
 
 fn text(lines: Range<usize>) -> Vec<u8> {
     let mut text = Vec::new();
-    lines.for_each(|line| append_line(line, &mut text));
+    for line in lines {
+        append_line(line, &mut text);
+    }
     text
 }
 

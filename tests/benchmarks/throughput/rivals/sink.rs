@@ -42,52 +42,52 @@ struct Shared {
 impl Sink {
     /// Listens on `address`, or retries connecting to it until the rival responds. Expects line numbers below `lines`.
     pub(crate) fn open(way_out: WayOut, address: SocketAddr, lines: usize) -> Result<Self> {
-        let shared = Arc::new(Shared::default());
-        *shared.arrivals() = Arrivals::new(lines);
+        let state = Arc::new(Shared::default());
+        *state.arrivals() = Arrivals::new(lines);
+
         let serve = match way_out {
             WayOut::StompConsumer { prefetch } => {
-                return Ok(Self::dial(shared, move |shared| stomp::consume(address, prefetch, shared)));
+                return Ok(Self::dial(state, move |state| stomp::consume(address, prefetch, state)));
             }
             WayOut::Plaintext => plaintext::serve,
             WayOut::RemoteWrite => remote_write::serve,
             WayOut::StompUpstream => stomp::serve,
         };
-        Self::listen(shared, address, serve)
+        Self::listen(state, address, serve)
     }
 
     fn listen(
-        shared: Arc<Shared>,
+        state: Arc<Shared>,
         address: SocketAddr,
         serve: fn(TcpStream, &Shared) -> Result<()>,
     ) -> Result<Self> {
         let listener = TcpListener::bind(address).with_context(|| format!("no sink can be on {address}"))?;
         let thread = thread::spawn({
-            let shared = Arc::clone(&shared);
+            let state = Arc::clone(&state);
             move || {
-                for connection in listener.incoming().take_while(|_| !shared.closed.is_cancelled()).flatten()
-                {
-                    let shared = Arc::clone(&shared);
+                for connection in listener.incoming().take_while(|_| !state.closed.is_cancelled()).flatten() {
+                    let state = Arc::clone(&state);
                     // An error on a connection shows up as missing lines.
-                    thread::spawn(move || shared.keep(&connection).and_then(|()| serve(connection, &shared)));
+                    thread::spawn(move || state.keep(&connection).and_then(|()| serve(connection, &state)));
                 }
             }
         });
-        Ok(Self { shared, thread: Some(thread), listens_on: Some(address) })
+        Ok(Self { shared: state, thread: Some(thread), listens_on: Some(address) })
     }
 
-    fn dial(shared: Arc<Shared>, consume: impl Fn(&Shared) -> Result<()> + Send + 'static) -> Self {
+    fn dial(state: Arc<Shared>, consume: impl Fn(&Shared) -> Result<()> + Send + 'static) -> Self {
         let thread = thread::spawn({
-            let shared = Arc::clone(&shared);
+            let state = Arc::clone(&state);
             move || {
-                while !shared.closed.is_cancelled() {
+                while !state.closed.is_cancelled() {
                     // The rival may not listen yet. A later error shows up as missing lines.
-                    if consume(&shared).is_err() {
+                    if consume(&state).is_err() {
                         thread::sleep(BETWEEN_DIALS);
                     }
                 }
             }
         });
-        Self { shared, thread: Some(thread), listens_on: None }
+        Self { shared: state, thread: Some(thread), listens_on: None }
     }
 
     /// Waits until there is a connection.
@@ -110,16 +110,17 @@ impl Sink {
     /// `first_limit`.
     pub(crate) fn wait_for_lines(&self, lines: usize, first_limit: Duration) {
         let start = Instant::now();
-        let over = || {
+
+        // The probe always succeeds eventually, so no further timeout is needed.
+        wait_for(Duration::MAX, "lines", || {
             let arrivals = self.arrivals();
-            let silent = match arrivals.last {
+            let is_silent = match arrivals.last {
                 Some(last) => last.max(start).elapsed() > SILENCE,
                 None => start.elapsed() > first_limit,
             };
-            Ok((arrivals.lines >= lines || silent).then_some(()))
-        };
-        // `over` always succeeds eventually, so no further timeout is needed.
-        wait_for(Duration::MAX, "lines", over).ok();
+            if arrivals.lines >= lines || is_silent { Ok(Some(())) } else { Ok(None) }
+        })
+        .ok();
     }
 }
 
@@ -130,6 +131,7 @@ impl Drop for Sink {
             // The other side may have closed it already.
             connection.shutdown(Shutdown::Both).ok();
         }
+
         if let Some(address) = self.listens_on {
             // This wakes the accepting thread.
             TcpStream::connect(address).ok();

@@ -16,30 +16,33 @@ pub(crate) fn peak_rss_mib(roots: &[u32]) -> Result<f64> {
     sum(roots, usage::peak_rss_mib)
 }
 
-fn sum(roots: &[u32], of_process: fn(u32) -> Result<f64>) -> Result<f64> {
+fn sum(roots: &[u32], read_usage: fn(u32) -> Result<f64>) -> Result<f64> {
     // Descendants may have exited, but the root processes must run until the benchmark stops them.
-    let found: Vec<f64> = tree(roots).into_iter().filter_map(|id| of_process(id).ok()).collect();
-    ensure!(found.len() >= roots.len(), "a rival has ended while it was measured");
-    Ok(found.into_iter().sum())
+    let values: Vec<f64> = tree(roots).into_iter().filter_map(|id| read_usage(id).ok()).collect();
+    ensure!(values.len() >= roots.len(), "a rival has ended while it was measured");
+    Ok(values.into_iter().sum())
 }
 
 fn tree(roots: &[u32]) -> Vec<u32> {
-    let mut found = roots.to_vec();
+    let mut process_ids = roots.to_vec();
     let mut next = 0;
-    while let Some(&id) = found.get(next) {
-        found.extend(children(id));
+    while let Some(&id) = process_ids.get(next) {
+        process_ids.extend(children(id));
         next += 1;
     }
-    found
+    process_ids
 }
 
 /// The children of all threads of a process, because `/proc` lists them by thread (proc(5)).
 fn children(id: u32) -> Vec<u32> {
-    let threads = fs::read_dir(format!("/proc/{id}/task")).into_iter().flatten().flatten();
-    let lists = threads.filter_map(|thread| fs::read_to_string(thread.path().join("children")).ok());
-    lists
-        .flat_map(|list| list.split_whitespace().filter_map(|id| id.parse().ok()).collect::<Vec<_>>())
-        .collect()
+    let Ok(threads) = fs::read_dir(format!("/proc/{id}/task")) else { return Vec::new() };
+
+    let mut child_ids = Vec::new();
+    for thread in threads.flatten() {
+        let Ok(list) = fs::read_to_string(thread.path().join("children")) else { continue };
+        child_ids.extend(list.split_whitespace().filter_map(|id| id.parse::<u32>().ok()));
+    }
+    child_ids
 }
 
 #[cfg(test)]

@@ -26,13 +26,13 @@ fn program() -> PathBuf {
     of_testing("usr/bin/vmagent")
 }
 
-fn command(place: &Place) -> Command {
+fn command(environment: &Place) -> Command {
     let mut command = Process::command(program());
     command
-        .arg(format!("-graphiteListenAddr={}", place.input.address()))
-        .arg(format!("-httpListenAddr={}", place.other.address()))
-        .arg(format!("-remoteWrite.url=http://{}/api/v1/write", place.output.address()))
-        .arg(format!("-remoteWrite.tmpDataPath={}", place.data().display()))
+        .arg(format!("-graphiteListenAddr={}", environment.input.address()))
+        .arg(format!("-httpListenAddr={}", environment.other.address()))
+        .arg(format!("-remoteWrite.url=http://{}/api/v1/write", environment.output.address()))
+        .arg(format!("-remoteWrite.tmpDataPath={}", environment.data().display()))
         // The sink does not support the VictoriaMetrics protocol.
         .arg("-remoteWrite.forcePromProto")
         .arg("-loggerLevel=ERROR");

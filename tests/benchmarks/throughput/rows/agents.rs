@@ -27,14 +27,16 @@ pub(super) fn measure(bench: &Bench, report: &mut Report) -> Result<()> {
     let sent = producer::plaintext(edge.graphite(), bench.plaintext(), bench.count(LINES))?;
     cpu_seconds_at_rest(edge.process())?;
     forget_peak_rss(edge.process())?;
+
     hub.restart();
     hub.ready();
-    let before = cpu_seconds(hub.process())?;
+    let receiver_cpu_before = cpu_seconds(hub.process())?;
     let drained = edge.measured(|| edge.watch_drain(sent.lines))?;
-    let receiver = cpu_seconds_at_rest(hub.process())? - before;
+    let receiver_cpu = cpu_seconds_at_rest(hub.process())? - receiver_cpu_before;
+
     report.add_marked(AGENTS, "lines/s", drained.per_second(), RATE);
     report.add(AGENTS, "CPU s/M lines, sender", drained.cpu_seconds * 1e6 / sent.lines_f64());
-    report.add(AGENTS, "CPU s/M lines, receiver", receiver * 1e6 / sent.lines_f64());
+    report.add(AGENTS, "CPU s/M lines, receiver", receiver_cpu * 1e6 / sent.lines_f64());
     report.add_marked(AGENTS, "peak RSS MiB, sender", edge.peak_rss_mib()?, SENDER_RSS);
     report.add_marked(AGENTS, "peak RSS MiB, receiver", hub.peak_rss_mib()?, PEAK_RSS);
     Ok(())

@@ -37,29 +37,40 @@ pub(super) fn measure(bench: &Bench, report: &mut Report) -> Result<()> {
         eprint!("rabbitmq or carbon-cache is not installed ... ");
         return Ok(());
     }
-    pass("fresh lines to carbon, queue with priorities", (PRIORITIES, "", MAX_RATE), bench, report)?;
-    pass("fresh lines to carbon, plain queue", ("", MAX_RATE, ""), bench, report)
+
+    let with_priorities = ExtraSettings { broker: PRIORITIES, link: "", consumer: MAX_RATE };
+    pass("fresh lines to carbon, queue with priorities", &with_priorities, bench, report)?;
+
+    let plain_queue = ExtraSettings { broker: "", link: MAX_RATE, consumer: "" };
+    pass("fresh lines to carbon, plain queue", &plain_queue, bench, report)
 }
 
-/// Measures with these settings of the broker, the link and the consumer.
-fn pass(
-    group: &str,
-    (broker_settings, link_settings, consumer_settings): (&str, &str, &str),
-    bench: &Bench,
-    report: &mut Report,
-) -> Result<()> {
-    let (broker, carbon, queue) = (Broker::shared(Kind::RabbitMq), Carbon::start(), fresh_queue("bench"));
+/// YAML fragments that are added to the topology.
+struct ExtraSettings {
+    broker: &'static str,
+    link: &'static str,
+    consumer: &'static str,
+}
+
+fn pass(group: &str, settings: &ExtraSettings, bench: &Bench, report: &mut Report) -> Result<()> {
+    let ExtraSettings { broker: broker_settings, link: link_settings, consumer: consumer_settings } =
+        settings;
+    let broker = Broker::shared(Kind::RabbitMq);
+    let carbon = Carbon::start();
+    let queue = fresh_queue("bench");
     let lines = TimedLines::lasting(bench.time(TIME))?;
-    let passed = Arc::new(AtomicU64::new(0));
-    let graphite = watch(carbon.address(), &lines, &passed)?;
-    let way = Proxy::before(broker.address());
+    let forwarded_lines = Arc::new(AtomicU64::new(0));
+    let graphite = watch(carbon.address(), &lines, &forwarded_lines)?;
+
+    let proxy = Proxy::before(broker.address());
     let brokers = |at| format!("brokers:\n  up: {{ urls: [\"stomp://{at}\"], vhost: /{broker_settings} }}\n");
-    way.cut();
+    proxy.cut();
     let forward = format!("forward: {{ to: up, {link_settings} }}");
-    let mut agent = Subject::forwarding(&queue, &brokers(way.address()), &forward);
+    let mut agent = Subject::forwarding(&queue, &brokers(proxy.address()), &forward);
     let backlog = agent.fill(bench.plaintext(), bench.count(BACKLOG))?;
 
-    let (scratch, http) = (Scratch::new("bench"), Port::free());
+    let scratch = Scratch::new("bench");
+    let http = Port::free();
     let consumer = format!(
         "mesh: bench\nself_metrics: off\nqueue: {queue}\n{}consumers:\n  graphite:\n    from: up\n    \
          graphite: [\"{graphite}\"]\n    listen: {{ http: \"{}\" }}\n    {consumer_settings}\n",
@@ -68,12 +79,14 @@ fn pass(
     );
     let topology = scratch.write("topology.yaml", &consumer);
     let _consumer = Packetboat::consumer("graphite", &topology, http.address(), &scratch);
-    way.restore();
-    until(LIMIT, "a part of the backlog", || when(passed.load(Ordering::SeqCst) > 0, "none"));
+
+    proxy.restore();
+    until(LIMIT, "a part of the backlog", || when(forwarded_lines.load(Ordering::SeqCst) > 0, "none"));
 
     let departures = lines.send(agent.graphite())?;
-    let drained = passed.load(Ordering::SeqCst) - lines.arrived_count() as u64;
+    let drained = forwarded_lines.load(Ordering::SeqCst) - lines.arrived_count() as u64;
     bench.lasted(backlog, drained as f64)?;
+
     let delays = lines.delays(&departures)?;
     report.add(group, "p50 ms", percentile_ms(&delays, 50));
     report.add_marked(group, "p99 ms", percentile_ms(&delays, 99), Mark::AtMost(2000.0));
@@ -81,35 +94,47 @@ fn pass(
     Ok(())
 }
 
-/// Starts a proxy in front of `carbon` that records arrival times. `passed` counts all forwarded lines.
-fn watch(carbon: SocketAddr, lines: &TimedLines, passed: &Arc<AtomicU64>) -> Result<SocketAddr> {
+/// Starts a proxy in front of `carbon` that records arrival times and counts all forwarded lines.
+fn watch(carbon: SocketAddr, lines: &TimedLines, forwarded_lines: &Arc<AtomicU64>) -> Result<SocketAddr> {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).context("no port before carbon")?;
-    let (address, lines, passed) = (listener.local_addr()?, lines.clone(), Arc::clone(passed));
+    let address = listener.local_addr()?;
+    let lines = lines.clone();
+    let forwarded_lines = Arc::clone(forwarded_lines);
+
     thread::spawn(move || {
         for client in listener.incoming().flatten() {
-            let (lines, passed) = (lines.clone(), Arc::clone(&passed));
+            let lines = lines.clone();
+            let forwarded_lines = Arc::clone(&forwarded_lines);
             // An error only means that the connection has no more lines.
-            thread::spawn(move || relay(&client, carbon, &lines, &passed).ok());
+            thread::spawn(move || relay(&client, carbon, &lines, &forwarded_lines).ok());
         }
     });
     Ok(address)
 }
 
 /// Forwards lines until the client half-closes, then waits for carbon's FIN, which serves as the receipt.
-fn relay(client: &TcpStream, carbon: SocketAddr, lines: &TimedLines, passed: &AtomicU64) -> io::Result<()> {
+fn relay(
+    client: &TcpStream,
+    carbon: SocketAddr,
+    lines: &TimedLines,
+    forwarded_lines: &AtomicU64,
+) -> io::Result<()> {
     let mut carbon = TcpStream::connect(carbon)?;
-    let (mut from, mut to) = (BufReader::new(client), BufWriter::new(carbon.try_clone()?));
+    let mut reader = BufReader::new(client);
+    let mut writer = BufWriter::new(carbon.try_clone()?);
+
     let mut line = Vec::new();
-    while from.read_until(b'\n', &mut line)? > 0 {
-        to.write_all(&line)?;
-        if from.buffer().is_empty() {
-            to.flush()?;
+    while reader.read_until(b'\n', &mut line)? > 0 {
+        writer.write_all(&line)?;
+        if reader.buffer().is_empty() {
+            writer.flush()?;
         }
         lines.arrived(&line);
-        passed.fetch_add(1, Ordering::SeqCst);
+        forwarded_lines.fetch_add(1, Ordering::SeqCst);
         line.clear();
     }
-    to.flush()?;
+
+    writer.flush()?;
     carbon.shutdown(Shutdown::Write)?;
     carbon.read_to_end(&mut Vec::new()).map(drop)
 }

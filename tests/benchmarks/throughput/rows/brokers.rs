@@ -24,14 +24,17 @@ pub(super) fn measure(bench: &Bench, report: &mut Report) -> Result<()> {
         eprint!("RabbitMQ is not installed ... ");
         return Ok(());
     }
+
     let broker = Broker::shared(Kind::RabbitMq);
     let lines = bench.count(LINES).max(LINES_PER_MESSAGE);
-    let theirs = bare(&broker, lines)?;
-    let (ours, cpu) = drain(&broker, bench, lines)?;
-    let (ours_rate, theirs_rate) = (ours.per_second(), theirs.per_second());
+    let baseline = bare(&broker, lines)?;
+    let (transfer, cpu) = drain(&broker, bench, lines)?;
+
+    let agent_rate = transfer.per_second();
+    let baseline_rate = baseline.per_second();
     // On two cores, the agent's reads and decompression compete with the broker for CPU. The baseline's bodies are
     // pregenerated.
-    report.add_pair(GROUP, "lines/s", ours_rate, theirs_rate, &[Mark::OfYardstick(0.6)]);
+    report.add_pair(GROUP, "lines/s", agent_rate, baseline_rate, &[Mark::OfYardstick(0.6)]);
     report.add(GROUP, "CPU s/M lines", cpu);
     Ok(())
 }
@@ -47,16 +50,19 @@ fn bare(broker: &Broker, lines: usize) -> Result<Sent> {
 /// Builds a backlog while the next hop is down, then points the link to the broker and drains it. Also returns CPU
 /// seconds per million lines.
 fn drain(broker: &Broker, bench: &Bench, lines: usize) -> Result<(Sent, f64)> {
-    let (queue, way) = (fresh_queue("bench"), Port::free());
-    let mut subject = Subject::before_broker(way.address(), &queue);
-    let sent = producer::plaintext(subject.graphite(), bench.plaintext(), lines)?;
-    subject.stop()?;
-    subject.lead(way.address(), broker.address())?;
-    subject.restart();
-    subject.ready();
-    let drained = subject.watch_drain(sent.lines)?;
-    let cpu_seconds = cpu_seconds_at_rest(subject.process())?;
-    drop(subject);
+    let queue = fresh_queue("bench");
+    let closed_port = Port::free();
+    let mut agent = Subject::before_broker(closed_port.address(), &queue);
+    let sent = producer::plaintext(agent.graphite(), bench.plaintext(), lines)?;
+
+    agent.stop()?;
+    agent.lead(closed_port.address(), broker.address())?;
+    agent.restart();
+    agent.ready();
+    let drained = agent.watch_drain(sent.lines)?;
+    let cpu_seconds = cpu_seconds_at_rest(agent.process())?;
+
+    drop(agent);
     empty(broker.address(), &queue, sent.lines)?;
     Ok((drained, cpu_seconds * 1e6 / sent.lines_f64()))
 }

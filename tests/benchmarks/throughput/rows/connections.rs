@@ -27,8 +27,9 @@ pub(super) fn measure(bench: &Bench, report: &mut Report) -> Result<()> {
         costs.push(link_up(&group, bench.count(connections), bench, report)?);
         link_down(&group, bench.count(connections), bench, report)?;
     }
-    let grown = costs[1] / costs[0];
-    report.add_marked("1000 connections instead of 1", "times the CPU", grown, Mark::AtMost(1.5));
+
+    let cpu_ratio = costs[1] / costs[0];
+    report.add_marked("1000 connections instead of 1", "times the CPU", cpu_ratio, Mark::AtMost(1.5));
     Ok(())
 }
 
@@ -36,14 +37,17 @@ pub(super) fn measure(bench: &Bench, report: &mut Report) -> Result<()> {
 fn link_up(group: &str, connections: usize, bench: &Bench, report: &mut Report) -> Result<f64> {
     let upstream = Port::free();
     let stub = Upstream::start(&upstream);
-    let subject = Subject::before(upstream.address());
-    subject.linked();
-    let sent = subject.measured(|| {
-        let sent = send(&subject, connections, bench)?;
+    let agent = Subject::before(upstream.address());
+    agent.linked();
+
+    let sent = agent.measured(|| {
+        let sent = send(&agent, connections, bench)?;
         stub.wait_for_lines(sent.lines);
         Ok(sent)
     })?;
-    let (received, seconds) = (stub.received(), sent.elapsed.as_secs_f64());
+
+    let received = stub.received();
+    let seconds = sent.elapsed.as_secs_f64();
     report.add(group, "lines/s", sent.per_second());
     report.add(group, "CPU s/M lines", sent.cpu_seconds_per_million());
     report.add_marked(group, "rows/s", received.rows_f64() / seconds, ROWS);
@@ -53,16 +57,18 @@ fn link_up(group: &str, connections: usize, bench: &Bench, report: &mut Report) 
 
 fn link_down(group: &str, connections: usize, bench: &Bench, report: &mut Report) -> Result<()> {
     let upstream = Port::free();
-    let mut subject = Subject::before(upstream.address());
-    let sent = send(&subject, connections, bench)?;
-    let rows = subject.backlog_rows() / sent.elapsed.as_secs_f64();
+    let mut agent = Subject::before(upstream.address());
+
+    let sent = send(&agent, connections, bench)?;
+    let rows = agent.backlog_rows() / sent.elapsed.as_secs_f64();
     report.add_marked(group, "rows/s, link down", rows, ROWS);
-    subject.stop()?;
-    let bytes = subject.disk_bytes()? / sent.lines_f64();
+
+    agent.stop()?;
+    let bytes = agent.disk_bytes()? / sent.lines_f64();
     report.add_marked(group, "B/line on disk", bytes, Mark::AtMost(12.0));
     Ok(())
 }
 
-fn send(subject: &Subject, connections: usize, bench: &Bench) -> Result<Sent> {
-    paced::send(subject.graphite(), bench.plaintext(), RATE, connections, bench.time(TIME))
+fn send(agent: &Subject, connections: usize, bench: &Bench) -> Result<Sent> {
+    paced::send(agent.graphite(), bench.plaintext(), RATE, connections, bench.time(TIME))
 }

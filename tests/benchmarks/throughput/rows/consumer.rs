@@ -35,31 +35,36 @@ pub(super) fn measure(bench: &Bench, report: &mut Report) -> Result<()> {
         return Ok(());
     }
     let broker = Broker::shared(Kind::RabbitMq);
+
     let lines = bench.count(LINES).max(500);
-    pair("consumer of rabbitmq, 500 lines a message", &broker, (lines, 500), RATE, report)?;
-    pair(
-        "consumer of rabbitmq, 1 line a message",
-        &broker,
-        (bench.count(SINGLE_LINES), 1),
-        RATE_OF_SINGLE_LINES,
-        report,
-    )
+    pair("consumer of rabbitmq, 500 lines a message", &broker, lines, 500, RATE, report)?;
+
+    let lines = bench.count(SINGLE_LINES);
+    pair("consumer of rabbitmq, 1 line a message", &broker, lines, 1, RATE_OF_SINGLE_LINES, report)
 }
 
-fn pair(group: &str, broker: &Broker, of_all: (usize, usize), mark: Mark, report: &mut Report) -> Result<()> {
-    let (queue, lines) = fill(broker, of_all)?;
-    let theirs = consume(broker.address(), &queue, lines)?;
-    let (queue, lines) = fill(broker, of_all)?;
-    let (ours, peak_rss) = drain(broker, &queue, lines)?;
-    let (ours_rate, theirs_rate) = (ours.per_second(), theirs.per_second());
-    report.add_pair(group, "lines/s", ours_rate, theirs_rate, &[mark]);
-    report.add(group, "CPU s/M lines", ours.cpu_seconds_per_million());
+fn pair(
+    group: &str,
+    broker: &Broker,
+    lines: usize,
+    lines_per_message: usize,
+    target: Mark,
+    report: &mut Report,
+) -> Result<()> {
+    let (queue, queued_lines) = fill(broker, lines, lines_per_message)?;
+    let baseline = consume(broker.address(), &queue, queued_lines)?;
+
+    let (queue, queued_lines) = fill(broker, lines, lines_per_message)?;
+    let (transfer, peak_rss) = drain(broker, &queue, queued_lines)?;
+
+    report.add_pair(group, "lines/s", transfer.per_second(), baseline.per_second(), &[target]);
+    report.add(group, "CPU s/M lines", transfer.cpu_seconds_per_million());
     report.add_marked(group, "peak RSS MiB", peak_rss, PEAK_RSS);
     Ok(())
 }
 
 /// Fills a new queue. Returns its name and its number of lines.
-fn fill(broker: &Broker, (lines, lines_per_message): (usize, usize)) -> Result<(String, u64)> {
+fn fill(broker: &Broker, lines: usize, lines_per_message: usize) -> Result<(String, u64)> {
     let queue = fresh_queue("bench");
     let payload = Payload::stomp_to(&queue, lines.min(DISTINCT_LINES), lines_per_message);
     let sent = producer::stomp(broker.address(), &payload, lines)?;
@@ -69,7 +74,9 @@ fn fill(broker: &Broker, (lines, lines_per_message): (usize, usize)) -> Result<(
 /// Drains a queue through a consumer. Returns the transfer, timed from the first line on, and the peak memory
 /// in MiB.
 fn drain(broker: &Broker, queue: &str, lines: u64) -> Result<(Sent, f64)> {
-    let (scratch, http, graphite) = (Scratch::new("bench"), Port::free(), Graphite::start()?);
+    let scratch = Scratch::new("bench");
+    let http = Port::free();
+    let graphite = Graphite::start()?;
     let topology = format!(
         "mesh: bench\nself_metrics: off\nqueue: {queue}\nbrokers:\n  eu: {{ urls: [\"stomp://{}\"], vhost: / }}\n\
          consumers:\n  graphite:\n    from: eu\n    graphite: [\"{}\"]\n    listen: {{ http: \"{}\" }}\n",
@@ -78,6 +85,7 @@ fn drain(broker: &Broker, queue: &str, lines: u64) -> Result<(Sent, f64)> {
         http.address(),
     );
     let topology = scratch.write("topology.yaml", &topology);
+
     let consumer = Packetboat::consumer("graphite", &topology, http.address(), &scratch);
     let elapsed = graphite.wait_for_lines(lines);
     let cpu_seconds = cpu_seconds_at_rest(consumer.id())?;

@@ -18,8 +18,9 @@ const DISK: &str = "disk";
 
 pub(super) fn measure(bench: &Bench, report: &mut Report) -> Result<()> {
     let lines = bench.count(LINES);
-    let usual = bytes_per_line(bench.plaintext(), lines)?;
-    report.add_marked(DISK, "B/line", usual, Mark::AtMost(9.0));
+    let untagged_bytes = bytes_per_line(bench.plaintext(), lines)?;
+    report.add_marked(DISK, "B/line", untagged_bytes, Mark::AtMost(9.0));
+
     let tagged = Payload::tagged(bench.count(DISTINCT_LINES));
     let share = bytes_per_line(&tagged, lines / 4)? / tagged.bytes_per_line();
     report.add_marked(DISK, "share of raw, tagged", share, Mark::AtMost(0.2));
@@ -28,8 +29,8 @@ pub(super) fn measure(bench: &Bench, report: &mut Report) -> Result<()> {
 
 fn bytes_per_line(payload: &Payload, lines: usize) -> Result<f64> {
     let upstream = Port::free();
-    let mut subject = Subject::before(upstream.address());
-    let sent = producer::plaintext(subject.graphite(), payload, lines)?;
-    subject.stop()?;
-    Ok(subject.disk_bytes()? / sent.lines_f64())
+    let mut agent = Subject::before(upstream.address());
+    let sent = producer::plaintext(agent.graphite(), payload, lines)?;
+    agent.stop()?;
+    Ok(agent.disk_bytes()? / sent.lines_f64())
 }

@@ -17,20 +17,23 @@ const LIVE: &str = "live, in to out";
 
 pub(super) fn measure(bench: &Bench, report: &mut Report) -> Result<()> {
     let upstream = Port::free();
-    let yardstick = Yardstick::start(upstream.address())?;
-    let theirs = pass(&yardstick, &upstream, bench, || ())?;
-    drop(yardstick);
-    let subject = Subject::before(upstream.address());
-    let ours = pass(&subject, &upstream, bench, || subject.linked())?;
-    let marks = [Mark::OfYardstick(1.0), Mark::AtMost(0.36)];
-    report.add_carried(LIVE, (&ours, &theirs), &marks, &[Mark::OfYardstick(1.0)]);
-    report.add_marked(LIVE, "peak RSS MiB", subject.peak_rss_mib()?, PEAK_RSS);
+    let baseline = Yardstick::start(upstream.address())?;
+    let baseline_transfer = pass(&baseline, &upstream, bench, || ())?;
+    drop(baseline);
+
+    let agent = Subject::before(upstream.address());
+    let transfer = pass(&agent, &upstream, bench, || agent.linked())?;
+
+    let cpu_targets = [Mark::OfYardstick(1.0), Mark::AtMost(0.36)];
+    report.add_carried(LIVE, &transfer, &baseline_transfer, &cpu_targets, &[Mark::OfYardstick(1.0)]);
+    report.add_marked(LIVE, "peak RSS MiB", agent.peak_rss_mib()?, PEAK_RSS);
     Ok(())
 }
 
-fn pass(spool: &impl Spool, upstream: &Port, bench: &Bench, linked: impl FnOnce()) -> Result<Sent> {
+fn pass(spool: &impl Spool, upstream: &Port, bench: &Bench, wait_for_link: impl FnOnce()) -> Result<Sent> {
     let stub = Upstream::start(upstream);
-    linked();
+    wait_for_link();
+
     spool.measured(|| {
         let sent = producer::plaintext(spool.graphite(), bench.plaintext(), bench.count(LINES))?;
         stub.wait_for_lines(sent.lines);

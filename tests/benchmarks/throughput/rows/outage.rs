@@ -25,26 +25,27 @@ pub(super) fn measure(bench: &Bench, report: &mut Report) -> Result<()> {
     report.add("a reader that only counts", "lines/s", bare.per_second());
     let upstream = Port::free();
 
-    let yardstick = Yardstick::start(upstream.address())?;
-    let their_in = take(&yardstick, bench, lines)?;
-    let (their_drain, _) = drain(&yardstick, &upstream, their_in.lines)?;
-    report.add("the yardstick", "peak RSS MiB", peak_rss_mib(yardstick.process())?);
-    drop(yardstick);
+    let baseline = Yardstick::start(upstream.address())?;
+    let baseline_ingest = take(&baseline, bench, lines)?;
+    let (baseline_drain, _) = drain(&baseline, &upstream, baseline_ingest.lines)?;
+    report.add("the yardstick", "peak RSS MiB", peak_rss_mib(baseline.process())?);
+    drop(baseline);
 
-    let subject = Subject::before(upstream.address());
-    let our_in = take(&subject, bench, lines)?;
-    let marks = [Mark::OfYardstick(1.0), Mark::AtMost(0.28)];
-    report.add_carried(IN, (&our_in, &their_in), &marks, &[Mark::OfYardstick(1.0)]);
-    report.add(IN, "lines/row", our_in.lines_f64() / subject.backlog_rows());
-    report.add(IN, "lines/commit", our_in.lines_f64() / subject.commits());
-    report.add_marked(IN, "peak RSS MiB", subject.peak_rss_mib()?, PEAK_RSS);
-    forget_peak_rss(subject.process())?;
-    let (our_drain, lines_per_send) = drain(&subject, &upstream, our_in.lines)?;
+    let agent = Subject::before(upstream.address());
+    let agent_ingest = take(&agent, bench, lines)?;
+    let cpu_targets = [Mark::OfYardstick(1.0), Mark::AtMost(0.28)];
+    report.add_carried(IN, &agent_ingest, &baseline_ingest, &cpu_targets, &[Mark::OfYardstick(1.0)]);
+    report.add(IN, "lines/row", agent_ingest.lines_f64() / agent.backlog_rows());
+    report.add(IN, "lines/commit", agent_ingest.lines_f64() / agent.commits());
+    report.add_marked(IN, "peak RSS MiB", agent.peak_rss_mib()?, PEAK_RSS);
+
+    forget_peak_rss(agent.process())?;
+    let (agent_drain, lines_per_send) = drain(&agent, &upstream, agent_ingest.lines)?;
     // The agent also computes three checksums, and writes the headers of each batch.
-    let marks = [Mark::OfYardstick(0.8), Mark::AtMost(0.09)];
-    report.add_carried(DRAIN, (&our_drain, &their_drain), &marks, &[Mark::OfYardstick(0.8)]);
+    let cpu_targets = [Mark::OfYardstick(0.8), Mark::AtMost(0.09)];
+    report.add_carried(DRAIN, &agent_drain, &baseline_drain, &cpu_targets, &[Mark::OfYardstick(0.8)]);
     report.add(DRAIN, "lines/SEND", lines_per_send);
-    report.add_marked(DRAIN, "peak RSS MiB", subject.peak_rss_mib()?, PEAK_RSS);
+    report.add_marked(DRAIN, "peak RSS MiB", agent.peak_rss_mib()?, PEAK_RSS);
     Ok(())
 }
 

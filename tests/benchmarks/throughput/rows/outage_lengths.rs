@@ -38,7 +38,8 @@ struct Figures {
 }
 
 pub(super) fn measure(bench: &Bench, report: &mut Report) -> Result<()> {
-    let broker = Kind::RabbitMq.is_installed().then(|| Broker::shared(Kind::RabbitMq));
+    let broker = if Kind::RabbitMq.is_installed() { Some(Broker::shared(Kind::RabbitMq)) } else { None };
+
     // All outages begin together, so that the row lasts as long as the longest one.
     scope(|scope| {
         let mut runs = Vec::new();
@@ -49,58 +50,71 @@ pub(super) fn measure(bench: &Bench, report: &mut Report) -> Result<()> {
                 runs.push((seconds, "rabbitmq", scope.spawn(move || to_broker(bench, broker, outage))));
             }
         }
-        for (seconds, to, run) in runs {
-            let figures = run.join().ok().context("a measurement panicked")??;
-            let group = format!("fresh lines to {to} after {seconds} s");
-            report.add_marked(&group, "p99 ms", figures.p99_ms, Mark::AtMost(2000.0));
-            report.add_marked(&group, "share of the link", figures.share_of_link, Mark::AtLeast(0.9));
+
+        for (seconds, next_hop, run) in runs {
+            let results = run.join().ok().context("a measurement panicked")??;
+            let group = format!("fresh lines to {next_hop} after {seconds} s");
+            report.add_marked(&group, "p99 ms", results.p99_ms, Mark::AtMost(2000.0));
+            report.add_marked(&group, "share of the link", results.share_of_link, Mark::AtLeast(0.9));
         }
         Ok(())
     })
 }
 
 fn to_agent(bench: &Bench, outage: Duration) -> Result<Figures> {
-    let (lines, port) = (TimedLines::lasting(bench.time(TIME))?, Port::free());
-    let watch = lines.clone();
-    let _stub = Upstream::watched(&port, move |body| watch.arrived(body));
+    let lines = TimedLines::lasting(bench.time(TIME))?;
+    let port = Port::free();
+    let recorder = lines.clone();
+    let _stub = Upstream::watched(&port, move |body| recorder.arrived(body));
     let hub = Subject::hub_before(port.address());
-    let way = Proxy::before(hub.stomp());
-    let edge = Subject::before_hub(way.address());
-    way.throttle(TO_AGENT);
-    interrupt(bench, &edge, &way, outage)?;
-    time(&lines, &edge, &way, TO_AGENT)
+    let proxy = Proxy::before(hub.stomp());
+    let edge = Subject::before_hub(proxy.address());
+
+    proxy.throttle(TO_AGENT);
+    interrupt(bench, &edge, &proxy, outage)?;
+    time(&lines, &edge, &proxy, TO_AGENT)
 }
 
 fn to_broker(bench: &Bench, broker: &Broker, outage: Duration) -> Result<Figures> {
-    let (lines, queue) = (TimedLines::lasting(bench.time(TIME))?, fresh_queue("bench"));
-    let way = Proxy::before(broker.address());
-    let edge = Subject::before_broker(way.address(), &queue);
-    way.throttle(TO_BROKER);
-    interrupt(bench, &edge, &way, outage)?;
-    let (mut subscriber, watch) = (broker.connect(), lines.clone());
+    let lines = TimedLines::lasting(bench.time(TIME))?;
+    let queue = fresh_queue("bench");
+    let proxy = Proxy::before(broker.address());
+    let edge = Subject::before_broker(proxy.address(), &queue);
+
+    proxy.throttle(TO_BROKER);
+    interrupt(bench, &edge, &proxy, outage)?;
+
+    let mut subscriber = broker.connect();
+    let recorder = lines.clone();
     subscriber.subscribe(&queue, 100)?;
     thread::spawn(move || {
-        while let Ok(message) = subscriber.message()
-            && subscriber.ack(&message).is_ok()
-        {
-            watch.arrived(message.text().as_bytes());
+        while let Ok(message) = subscriber.message() {
+            if subscriber.ack(&message).is_err() {
+                break;
+            }
+            recorder.arrived(message.text().as_bytes());
         }
     });
-    time(&lines, &edge, &way, TO_BROKER)
+
+    time(&lines, &edge, &proxy, TO_BROKER)
 }
 
 /// Takes the connection down for `outage`. Returns once the agent has reconnected.
-fn interrupt(bench: &Bench, edge: &Subject, way: &Proxy, outage: Duration) -> Result<()> {
+fn interrupt(bench: &Bench, edge: &Subject, proxy: &Proxy, outage: Duration) -> Result<()> {
     edge.linked();
-    way.cut();
+    proxy.cut();
     producer::plaintext(edge.graphite(), bench.plaintext(), bench.count(BURST))?;
-    let (began, bytes, step) = (Instant::now(), way.bytes_up(), Payload::plaintext(LINES_OF_STEP));
-    let mut due = began;
-    while way.bytes_up() == bytes {
-        ensure!(began.elapsed() < outage + LIMIT, "the link did not come back");
-        if began.elapsed() >= outage && way.is_cut() {
-            way.restore();
+
+    let start = Instant::now();
+    let bytes_before = proxy.bytes_up();
+    let step = Payload::plaintext(LINES_OF_STEP);
+    let mut due = start;
+    while proxy.bytes_up() == bytes_before {
+        ensure!(start.elapsed() < outage + LIMIT, "the link did not come back");
+        if start.elapsed() >= outage && proxy.is_cut() {
+            proxy.restore();
         }
+
         producer::plaintext(edge.graphite(), &step, LINES_OF_STEP)?;
         due += STEP;
         sleep(due.saturating_duration_since(Instant::now()));
@@ -108,10 +122,12 @@ fn interrupt(bench: &Bench, edge: &Subject, way: &Proxy, outage: Duration) -> Re
     Ok(())
 }
 
-fn time(lines: &TimedLines, edge: &Subject, way: &Proxy, bytes_per_second: u64) -> Result<Figures> {
-    let (began, bytes) = (Instant::now(), way.bytes_up());
-    let departures = lines.send(edge.graphite())?;
-    let carried = (way.bytes_up() - bytes) as f64 / began.elapsed().as_secs_f64();
-    let p99_ms = percentile_ms(&lines.delays(&departures)?, 99);
-    Ok(Figures { p99_ms, share_of_link: carried / bytes_per_second as f64 })
+fn time(lines: &TimedLines, edge: &Subject, proxy: &Proxy, bytes_per_second: u64) -> Result<Figures> {
+    let start = Instant::now();
+    let bytes_before = proxy.bytes_up();
+    let send_times = lines.send(edge.graphite())?;
+    let throughput = (proxy.bytes_up() - bytes_before) as f64 / start.elapsed().as_secs_f64();
+
+    let p99_ms = percentile_ms(&lines.delays(&send_times)?, 99);
+    Ok(Figures { p99_ms, share_of_link: throughput / bytes_per_second as f64 })
 }

@@ -35,23 +35,24 @@ const METRIC: &str = "SEND\ndestination:/queue/graphite\nreceipt:1\n\na 1 170000
 pub(super) fn measure(bench: &Bench, report: &mut Report) -> Result<()> {
     let upstream = Port::free();
     let stub = Upstream::start(&upstream);
-    let subject = Subject::before(upstream.address());
-    subject.linked();
-    let sent = subject.measured(|| {
-        let sent = come_and_go(subject.graphite(), bench)?;
+    let agent = Subject::before(upstream.address());
+    agent.linked();
+
+    let sent = agent.measured(|| {
+        let sent = come_and_go(agent.graphite(), bench)?;
         stub.wait_for_lines(sent.lines);
         Ok(sent)
     })?;
     let percent = 100.0 * sent.cpu_seconds / sent.elapsed.as_secs_f64();
     report.add("10,000 producers that come and go", "lines/s", sent.per_second());
     report.add_marked("10,000 producers that come and go", "% of a core", percent, Mark::AtMost(10.0));
-    drop((subject, stub));
+    drop((agent, stub));
 
-    let subject = Subject::before(upstream.address());
-    let standing = stand(subject.stomp(), bench.count(PRODUCERS))?;
-    let rss = rss_mib(subject.process())?;
+    let agent = Subject::before(upstream.address());
+    let sessions = stand(agent.stomp(), bench.count(PRODUCERS))?;
+    let rss = rss_mib(agent.process())?;
     report.add_marked("10,000 STOMP sessions that stay", "RSS MiB", rss, Mark::AtMost(100.0));
-    drop(standing);
+    drop(sessions);
     Ok(())
 }
 
@@ -61,19 +62,23 @@ fn come_and_go(to: SocketAddr, bench: &Bench) -> Result<Sent> {
     let start = Instant::now();
     #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "a few thousand")]
     let total = ((rate * bench.time(TIME).as_secs_f64()) as usize).max(1);
+
     let lines = thread::scope(|threads| {
-        let run = |first: usize| {
-            move || {
+        let mut producers = Vec::with_capacity(THREADS);
+        for first in 0..THREADS {
+            producers.push(threads.spawn(move || {
                 for number in (first..total).step_by(THREADS) {
                     let due = Duration::from_secs_f64(number as f64 / rate);
                     thread::sleep(due.saturating_sub(start.elapsed()));
                     send_one(to, number)?;
                 }
                 Ok::<_, anyhow::Error>(())
-            }
-        };
-        let running: Vec<_> = (0..THREADS).map(|first| threads.spawn(run(first))).collect();
-        running.into_iter().try_for_each(|one| one.join().map_err(|_| anyhow!("a producer panicked"))?)?;
+            }));
+        }
+
+        for producer in producers {
+            producer.join().map_err(|_| anyhow!("a producer panicked"))??;
+        }
         Ok::<_, anyhow::Error>(total as u64)
     })?;
     Ok(Sent { lines, elapsed: start.elapsed(), cpu_seconds: 0.0 })
@@ -81,9 +86,10 @@ fn come_and_go(to: SocketAddr, bench: &Bench) -> Result<Sent> {
 
 fn send_one(to: SocketAddr, number: usize) -> Result<()> {
     let socket = Socket::new(Domain::IPV4, Type::STREAM, None)?;
-    let last = u8::try_from(number % ADDRESSES)? + 1;
-    socket.bind(&SocketAddr::from((Ipv4Addr::new(127, 0, 1, last), 0)).into())?;
+    let last_octet = u8::try_from(number % ADDRESSES)? + 1;
+    socket.bind(&SocketAddr::from((Ipv4Addr::new(127, 0, 1, last_octet), 0)).into())?;
     socket.connect(&to.into())?;
+
     let mut stream = TcpStream::from(socket);
     stream.set_read_timeout(Some(ANSWER_LIMIT))?;
     stream.write_all(format!("bench.host{number:05}.up 1 1700000000\n").as_bytes())?;
@@ -94,24 +100,25 @@ fn send_one(to: SocketAddr, number: usize) -> Result<()> {
 
 /// Opens `count` sessions, each of which has sent one metric.
 fn stand(to: SocketAddr, count: usize) -> Result<Vec<TcpStream>> {
-    let mut standing = Vec::with_capacity(count);
-    while standing.len() < count {
-        let mut begun = Vec::new();
-        for _ in 0..AT_A_TIME.min(count - standing.len()) {
+    let mut sessions = Vec::with_capacity(count);
+    while sessions.len() < count {
+        let mut new_sessions = Vec::new();
+        for _ in 0..AT_A_TIME.min(count - sessions.len()) {
             let mut stream = producer::connect(to)?;
             write!(stream, "CONNECT\naccept-version:1.2\nhost:h\nheart-beat:0,0\n\n\0{METRIC}")?;
-            begun.push(stream);
+            new_sessions.push(stream);
         }
-        for stream in &mut begun {
-            let mut heard = Vec::new();
-            while memchr::memmem::find(&heard, b"receipt-id:1").is_none() {
+
+        for stream in &mut new_sessions {
+            let mut response = Vec::new();
+            while memchr::memmem::find(&response, b"receipt-id:1").is_none() {
                 let mut bytes = [0; 1024];
                 let read = stream.read(&mut bytes)?;
-                ensure!(read > 0, "a session ended: {}", heard.escape_ascii());
-                heard.extend_from_slice(&bytes[..read]);
+                ensure!(read > 0, "a session ended: {}", response.escape_ascii());
+                response.extend_from_slice(&bytes[..read]);
             }
         }
-        standing.append(&mut begun);
+        sessions.append(&mut new_sessions);
     }
-    Ok(standing)
+    Ok(sessions)
 }

@@ -42,17 +42,19 @@ impl Recovery {
     /// Returns when the first lines of the backlog have reached the hub.
     fn begin(bench: &Bench, lines: &TimedLines, backlog: usize, bytes_per_second: u64) -> Result<Self> {
         let port = Port::free();
-        let watch = lines.clone();
-        let stub = Upstream::watched(&port, move |body| watch.arrived(body));
+        let recorder = lines.clone();
+        let stub = Upstream::watched(&port, move |body| recorder.arrived(body));
         let hub = Subject::hub_before(port.address());
-        let way = Proxy::before(hub.stomp());
-        way.cut();
-        let mut edge = Subject::before_hub(way.address());
+
+        let proxy = Proxy::before(hub.stomp());
+        proxy.cut();
+        let mut edge = Subject::before_hub(proxy.address());
         let backlog = edge.fill(bench.plaintext(), bench.count(backlog))?;
-        way.throttle(bytes_per_second);
-        way.restore();
+
+        proxy.throttle(bytes_per_second);
+        proxy.restore();
         until(LIMIT, "a part of the backlog", || when(hub.accepted() > 0.0, "none"));
-        Ok(Self { edge, hub, way, backlog, _stub: stub, _port: port })
+        Ok(Self { edge, hub, way: proxy, backlog, _stub: stub, _port: port })
     }
 
     /// Lines of the backlog that have reached the hub.
@@ -65,10 +67,12 @@ pub(super) fn measure(bench: &Bench, report: &mut Report) -> Result<()> {
     const GROUP: &str = "10,000 fresh lines/s beside a backlog of 6 M";
     let lines = TimedLines::lasting(bench.time(TIME))?;
     let recovery = Recovery::begin(bench, &lines, BACKLOG, SLOW)?;
-    let departures = lines.send(recovery.edge.graphite())?;
+
+    let send_times = lines.send(recovery.edge.graphite())?;
     let drained = recovery.drained(&lines);
     bench.lasted(recovery.backlog, drained)?;
-    let delays = lines.delays(&departures)?;
+
+    let delays = lines.delays(&send_times)?;
     report.add(GROUP, "p50 ms", percentile_ms(&delays, 50));
     report.add_marked(GROUP, "p99 ms", percentile_ms(&delays, 99), Mark::AtMost(2000.0));
     report.add(GROUP, "lines/s of the backlog", drained / bench.time(TIME).as_secs_f64());
@@ -81,32 +85,37 @@ pub(super) fn measure_slowdown(bench: &Bench, report: &mut Report) -> Result<()>
     let step = bench.time(STEP);
     let lines = TimedLines::lasting(step * (4 + STEADY_STEPS))?;
     let recovery = Recovery::begin(bench, &lines, 4 * BACKLOG, USUAL)?;
+
     let mut drained = Vec::new();
-    let departures = scope(|scope| {
-        let sending = scope.spawn(|| lines.send(recovery.edge.graphite()));
+    let send_times = scope(|scope| {
+        let producer = scope.spawn(|| lines.send(recovery.edge.graphite()));
+
         sleep(step);
         recovery.way.throttle(SLOW);
         sleep(2 * step);
         recovery.way.throttle(USUAL);
         sleep(step);
+
         drained.push(recovery.drained(&lines));
         for _ in 0..STEADY_STEPS {
             sleep(step);
             drained.push(recovery.drained(&lines));
         }
-        sending.join().ok().context("the producer panicked")?
+        producer.join().ok().context("the producer panicked")?
     })?;
+
     let total = recovery.backlog as f64 + lines.count() as f64;
     bench.lasted(recovery.backlog, recovery.drained(&lines))?;
     until(LIMIT, "all lines", || when(recovery.hub.accepted() >= total, recovery.hub.accepted()));
-    let delays = lines.delays(&departures)?;
+    let delays = lines.delays(&send_times)?;
     report.add_marked(GROUP, "longest ms", percentile_ms(&delays, 100), Mark::AtMost(5000.0));
+
     // The hub's metrics may lag behind the latest arrivals.
     let rates: Vec<f64> = drained.windows(2).map(|pair| (pair[1] - pair[0]).max(0.0)).collect();
     let mean = rates.iter().sum::<f64>().max(1.0) / rates.len() as f64;
-    let (least, most) =
-        rates.iter().fold((f64::MAX, 0.0_f64), |(least, most), rate| (least.min(*rate), most.max(*rate)));
-    report.add_marked(GROUP, "least drain rate, of the mean", least / mean, Mark::AtLeast(0.5));
-    report.add_marked(GROUP, "highest drain rate, of the mean", most / mean, Mark::AtMost(2.0));
+    let min_rate = rates.iter().copied().fold(f64::MAX, f64::min);
+    let max_rate = rates.iter().copied().fold(0.0, f64::max);
+    report.add_marked(GROUP, "least drain rate, of the mean", min_rate / mean, Mark::AtLeast(0.5));
+    report.add_marked(GROUP, "highest drain rate, of the mean", max_rate / mean, Mark::AtMost(2.0));
     Ok(())
 }

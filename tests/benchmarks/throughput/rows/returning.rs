@@ -27,9 +27,10 @@ const CONNECT: &[u8] =
     b"CONNECT\naccept-version:1.2\nhost:/\nheart-beat:0,0\nlogin:web\npasscode:all-at-once\n\n\0";
 
 pub(super) fn measure(bench: &Bench, report: &mut Report) -> Result<()> {
-    let subject = Subject::with_a_user("web", HASH);
+    let agent = Subject::with_a_user("web", HASH);
     let runtime = Builder::new_current_thread().enable_all().build()?;
-    let slowest = runtime.block_on(connect_all(subject.stomp(), bench.count(PRODUCERS)))?;
+    let slowest = runtime.block_on(connect_all(agent.stomp(), bench.count(PRODUCERS)))?;
+
     let group = "10,000 producers that return at once";
     report.add_marked(group, "s to the last CONNECTED", slowest.as_secs_f64(), Mark::AtMost(5.0));
     Ok(())
@@ -47,26 +48,29 @@ async fn connect_all(to: SocketAddr, count: usize) -> Result<Duration> {
             Ok::<_, anyhow::Error>((due.elapsed(), stream))
         });
     }
+
     // The sessions stay open until the last one is connected.
-    let (mut standing, mut slowest) = (Vec::new(), Duration::ZERO);
+    let mut open_streams = Vec::new();
+    let mut slowest = Duration::ZERO;
     while let Some(session) = sessions.join_next().await {
-        let (took, stream) = session??;
-        slowest = slowest.max(took);
-        standing.push(stream);
+        let (elapsed, stream) = session??;
+        slowest = slowest.max(elapsed);
+        open_streams.push(stream);
     }
     Ok(slowest)
 }
 
 async fn open(to: SocketAddr, number: usize) -> Result<TcpStream> {
     let socket = TcpSocket::new_v4()?;
-    let last = u8::try_from(number % ADDRESSES)? + 1;
-    socket.bind((Ipv4Addr::new(127, 0, 2, last), 0).into())?;
+    let last_octet = u8::try_from(number % ADDRESSES)? + 1;
+    socket.bind((Ipv4Addr::new(127, 0, 2, last_octet), 0).into())?;
     let mut stream = socket.connect(to).await?;
     stream.write_all(CONNECT).await?;
-    let mut answer = Vec::new();
-    while !answer.contains(&0) {
-        ensure!(stream.read_buf(&mut answer).await? > 0, "the agent closed: {}", answer.escape_ascii());
+
+    let mut response = Vec::new();
+    while !response.contains(&0) {
+        ensure!(stream.read_buf(&mut response).await? > 0, "the agent closed: {}", response.escape_ascii());
     }
-    ensure!(answer.starts_with(b"CONNECTED"), "CONNECT was answered by {}", answer.escape_ascii());
+    ensure!(response.starts_with(b"CONNECTED"), "CONNECT was answered by {}", response.escape_ascii());
     Ok(stream)
 }

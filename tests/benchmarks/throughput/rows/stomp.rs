@@ -19,22 +19,26 @@ pub(super) fn measure(lines_per_message: usize, bench: &Bench, report: &mut Repo
         1 => ("STOMP in, 1 line a message", SINGLE_LINES),
         _ => ("STOMP in, 500 lines a message", LINES),
     };
-    let (payload, upstream) = (bench.stomp(lines_per_message), Port::free());
-    let subject = Subject::before(upstream.address());
-    let send = || producer::stomp(subject.stomp(), &payload, bench.count(lines));
+    let payload = bench.stomp(lines_per_message);
+    let upstream = Port::free();
+    let agent = Subject::before(upstream.address());
+    let send = || producer::stomp(agent.stomp(), &payload, bench.count(lines));
+
     if lines_per_message == 1 {
-        let sent = subject.measured(send)?;
+        let sent = agent.measured(send)?;
         report.add(group, "CPU s/M lines", sent.cpu_seconds_per_million());
         report.add_marked(group, "lines/s", sent.per_second(), Mark::AtLeast(5e5));
     } else {
-        let yardstick = Yardstick::start(upstream.address())?;
-        let plaintext = || producer::plaintext(yardstick.graphite(), bench.plaintext(), bench.count(LINES));
-        let theirs = yardstick.measured(plaintext)?;
-        drop(yardstick);
-        let sent = subject.measured(send)?;
-        let marks = [Mark::OfYardstick(1.0), Mark::AtLeast(4e6)];
-        report.add_carried(group, (&sent, &theirs), &[Mark::OfYardstick(1.0)], &marks);
+        let baseline = Yardstick::start(upstream.address())?;
+        let plaintext = || producer::plaintext(baseline.graphite(), bench.plaintext(), bench.count(LINES));
+        let baseline_transfer = baseline.measured(plaintext)?;
+        drop(baseline);
+
+        let sent = agent.measured(send)?;
+        let rate_targets = [Mark::OfYardstick(1.0), Mark::AtLeast(4e6)];
+        report.add_carried(group, &sent, &baseline_transfer, &[Mark::OfYardstick(1.0)], &rate_targets);
     }
-    report.add_marked(group, "peak RSS MiB", subject.peak_rss_mib()?, PEAK_RSS);
+
+    report.add_marked(group, "peak RSS MiB", agent.peak_rss_mib()?, PEAK_RSS);
     Ok(())
 }

@@ -25,25 +25,31 @@ const LINES: usize = 100_000_000;
 const WAN: &str = "WAN, 90 ms, 100 Mbit/s, a reset a minute";
 
 pub(super) fn measure(bench: &Bench, report: &mut Report) -> Result<()> {
-    let line = bench.count(BYTES_PER_SECOND) as u64;
+    let bandwidth = bench.count(BYTES_PER_SECOND) as u64;
     let hub = Subject::hub();
-    let way = Proxy::before(hub.stomp());
-    way.delay(ONE_WAY);
-    way.throttle(line);
-    way.cut();
-    let edge = Subject::before_hub(way.address());
+    let proxy = Proxy::before(hub.stomp());
+    proxy.delay(ONE_WAY);
+    proxy.throttle(bandwidth);
+
+    proxy.cut();
+    let edge = Subject::before_hub(proxy.address());
     producer::plaintext(edge.graphite(), bench.plaintext(), bench.count(LINES))?;
-    way.restore();
-    until(LIMIT, "the first bytes", || when(way.bytes_up() > line / 20, way.bytes_up()));
+    proxy.restore();
+    until(LIMIT, "the first bytes", || when(proxy.bytes_up() > bandwidth / 20, proxy.bytes_up()));
 
     let time = bench.time(TIME).max(TIME_MIN);
-    let (start, bytes, lines) = (Instant::now(), way.bytes_up(), hub.accepted());
+    let start = Instant::now();
+    let bytes_before = proxy.bytes_up();
+    let lines_before = hub.accepted();
+
     thread::sleep(time / 2);
-    way.reset_all();
+    proxy.reset_all();
     thread::sleep(time.saturating_sub(start.elapsed()));
-    let (bytes, lines) = ((way.bytes_up() - bytes) as f64, hub.accepted() - lines);
-    let carried = bytes / start.elapsed().as_secs_f64();
-    report.add_marked(WAN, "share of the line", carried / line as f64, Mark::AtLeast(0.95));
+
+    let bytes = (proxy.bytes_up() - bytes_before) as f64;
+    let lines = hub.accepted() - lines_before;
+    let throughput = bytes / start.elapsed().as_secs_f64();
+    report.add_marked(WAN, "share of the line", throughput / bandwidth as f64, Mark::AtLeast(0.95));
     report.add_marked(WAN, "B/line on the wire", bytes / lines, Mark::AtMost(9.0));
     report.add(WAN, "lines/s", lines / start.elapsed().as_secs_f64());
     Ok(())

@@ -10,17 +10,20 @@ use super::Shared;
 
 const READ_BYTES: usize = 1024 * 1024;
 
-pub(super) fn serve(mut connection: TcpStream, shared: &Shared) -> Result<()> {
-    let (mut buffer, mut filled) = (vec![0; READ_BYTES], 0);
+pub(super) fn serve(mut connection: TcpStream, state: &Shared) -> Result<()> {
+    let mut buffer = vec![0; READ_BYTES];
+    let mut filled = 0;
+
     loop {
         let read = connection.read(&mut buffer[filled..])?;
         if read == 0 {
             return Ok(());
         }
         filled += read;
-        let whole = memrchr(b'\n', &buffer[..filled]).map_or(0, |end| end + 1);
-        shared.arrivals().take(&buffer[..whole]);
-        buffer.copy_within(whole..filled, 0);
-        filled -= whole;
+
+        let complete_bytes = memrchr(b'\n', &buffer[..filled]).map_or(0, |end| end + 1);
+        state.arrivals().take(&buffer[..complete_bytes]);
+        buffer.copy_within(complete_bytes..filled, 0);
+        filled -= complete_bytes;
     }
 }

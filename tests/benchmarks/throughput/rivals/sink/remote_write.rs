@@ -14,16 +14,25 @@ use crate::lines::number_of_point;
 const READ_BYTES: usize = 1024 * 1024;
 const ANSWER: &[u8] = b"HTTP/1.1 204 No Content\r\nContent-Length: 0\r\n\r\n";
 
-pub(super) fn serve(mut connection: TcpStream, shared: &Shared) -> Result<()> {
-    let (mut buffer, mut block) = (Vec::new(), vec![0; READ_BYTES]);
+// Protobuf wire types.
+const WIRE_VARINT: u64 = 0;
+const WIRE_FIXED_64: u64 = 1;
+const WIRE_LENGTH_DELIMITED: u64 = 2;
+const WIRE_FIXED_32: u64 = 5;
+
+pub(super) fn serve(mut connection: TcpStream, state: &Shared) -> Result<()> {
+    let mut buffer = Vec::new();
+    let mut block = vec![0; READ_BYTES];
     let mut decoder = snap::raw::Decoder::new();
+
     loop {
-        while let Some((body, used)) = first_request(&buffer)? {
+        while let Some((body, request_length)) = first_request(&buffer)? {
             let points = decoder.decompress_vec(body)?;
-            enter(&points, shared)?;
-            buffer.drain(..used);
+            enter(&points, state)?;
+            buffer.drain(..request_length);
             connection.write_all(ANSWER)?;
         }
+
         match connection.read(&mut block)? {
             0 => return Ok(()),
             read => buffer.extend_from_slice(&block[..read]),
@@ -38,15 +47,18 @@ fn first_request(bytes: &[u8]) -> Result<Option<(&[u8], usize)>> {
     let mut fields = head.lines().filter_map(|line| line.split_once(':'));
     let length = fields.find(|(name, _)| name.eq_ignore_ascii_case("content-length"));
     let (_, length) = length.context("a request without Content-Length")?;
-    let end = head_end + 4 + length.trim().parse::<usize>()?;
-    Ok(bytes.get(head_end + 4..end).map(|body| (body, end)))
+
+    let body_start = head_end + 4;
+    let end = body_start + length.trim().parse::<usize>()?;
+    Ok(bytes.get(body_start..end).map(|body| (body, end)))
 }
 
 /// Records the points of a `WriteRequest`, which has this form:
 /// `WriteRequest { 1: TimeSeries { 1: Label { 1: name, 2: value }, 2: Sample { 2: milliseconds } } }`
-fn enter(write_request: &[u8], shared: &Shared) -> Result<()> {
-    let mut arrivals = shared.arrivals();
+fn enter(write_request: &[u8], state: &Shared) -> Result<()> {
+    let mut arrivals = state.arrivals();
     let now = Instant::now();
+
     for field in Fields(write_request) {
         let (1, Value::Bytes(series)) = field? else { continue };
         let mut name: &[u8] = b"";
@@ -100,7 +112,10 @@ impl<'a> Iterator for Fields<'a> {
     type Item = Result<(u64, Value<'a>)>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        (!self.0.is_empty()).then(|| self.field().context("a protobuf message is cut"))
+        if self.0.is_empty() {
+            return None;
+        }
+        Some(self.field().context("a protobuf message is cut"))
     }
 }
 
@@ -108,10 +123,10 @@ impl<'a> Fields<'a> {
     fn field(&mut self) -> Option<(u64, Value<'a>)> {
         let tag = self.number()?;
         let value = match tag & 7 {
-            0 => Value::Number(self.number()?),
-            1 => self.bytes(8).map(|_| Value::Other)?,
-            5 => self.bytes(4).map(|_| Value::Other)?,
-            2 => {
+            WIRE_VARINT => Value::Number(self.number()?),
+            WIRE_FIXED_64 => self.bytes(8).map(|_| Value::Other)?,
+            WIRE_FIXED_32 => self.bytes(4).map(|_| Value::Other)?,
+            WIRE_LENGTH_DELIMITED => {
                 let length = usize::try_from(self.number()?).ok()?;
                 Value::Bytes(self.bytes(length)?)
             }
@@ -171,22 +186,24 @@ mod tests {
 
     #[test]
     fn names_and_timestamps_are_read() {
-        let shared = Shared::default();
-        *shared.arrivals() = Arrivals::new(100_000);
-        let two = [
+        let state = Shared::default();
+        *state.arrivals() = Arrivals::new(100_000);
+        let requests = [
             write_request("bench.c000007", 1_700_000_000_000),
             write_request("bench.c000007", 1_700_000_003_000),
         ];
-        enter(&two.concat(), &shared).unwrap();
-        let arrivals = shared.arrivals();
+
+        enter(&requests.concat(), &state).unwrap();
+
+        let arrivals = state.arrivals();
         assert_eq!((arrivals.lines, arrivals.foreign), (2, 0));
     }
 
     #[test]
     fn a_truncated_request_is_an_error() {
-        let whole = write_request("bench.c000007", 1_700_000_000_000);
-        for cut in 1..whole.len() {
-            enter(&whole[..cut], &Shared::default()).unwrap_err();
+        let request = write_request("bench.c000007", 1_700_000_000_000);
+        for cut in 1..request.len() {
+            enter(&request[..cut], &Shared::default()).unwrap_err();
         }
     }
 

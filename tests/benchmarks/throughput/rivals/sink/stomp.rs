@@ -34,26 +34,29 @@ impl Frames {
         Self { connection, buffer: Vec::new(), block: vec![0; READ_BYTES] }
     }
 
-    /// Reads once and passes each complete frame to `take`. Returns `false` at the end of the connection.
-    fn read(&mut self, mut take: impl FnMut(&Frame<'_>) -> Result<()>) -> Result<bool> {
+    /// Reads once and passes each complete frame to `on_frame`. Returns `false` at the end of the connection.
+    fn read(&mut self, mut on_frame: impl FnMut(&Frame<'_>) -> Result<()>) -> Result<bool> {
         let read = self.connection.read(&mut self.block)?;
         self.buffer.extend_from_slice(&self.block[..read]);
-        let mut used = 0;
-        while let Some((frame, bytes)) = first_frame(&self.buffer[used..])? {
-            take(&frame)?;
-            used += bytes;
+
+        let mut parsed_bytes = 0;
+        while let Some((frame, bytes)) = first_frame(&self.buffer[parsed_bytes..])? {
+            on_frame(&frame)?;
+            parsed_bytes += bytes;
         }
-        self.buffer.drain(..used);
+        self.buffer.drain(..parsed_bytes);
         Ok(read > 0)
     }
 }
 
 /// The first frame in `bytes` and its length. `None` while it is incomplete.
 fn first_frame(bytes: &[u8]) -> Result<Option<(Frame<'_>, usize)>> {
-    let blank = bytes.iter().take_while(|&&byte| matches!(byte, b'\n' | b'\r')).count();
-    let frame = &bytes[blank..];
+    let head_start = bytes.iter().take_while(|&&byte| matches!(byte, b'\n' | b'\r')).count();
+    let frame = &bytes[head_start..];
     let Some(head_end) = memmem::find(frame, b"\n\n") else { return Ok(None) };
-    let (head, rest) = (&frame[..=head_end], &frame[head_end + 2..]);
+    let head = &frame[..=head_end];
+    let rest = &frame[head_end + 2..];
+
     let length = match header(head, "content-length") {
         Some(length) => length.parse().context("a content-length is no number")?,
         None => match memchr(0, rest) {
@@ -61,9 +64,10 @@ fn first_frame(bytes: &[u8]) -> Result<Option<(Frame<'_>, usize)>> {
             None => return Ok(None),
         },
     };
+
     let Some(&end) = rest.get(length) else { return Ok(None) };
     ensure!(end == 0, "a frame does not end in NUL");
-    Ok(Some((Frame { head, body: &rest[..length] }, blank + head_end + 2 + length + 1)))
+    Ok(Some((Frame { head, body: &rest[..length] }, head_start + head_end + 2 + length + 1)))
 }
 
 /// The value of a header that needs no unescaping.
@@ -74,71 +78,76 @@ fn header<'a>(head: &'a [u8], name: &str) -> Option<&'a str> {
 }
 
 /// Acts as a broker: records lines and sends receipts.
-pub(super) fn serve(connection: TcpStream, shared: &Shared) -> Result<()> {
-    let mut answering = connection.try_clone()?;
+pub(super) fn serve(connection: TcpStream, state: &Shared) -> Result<()> {
+    let mut writer = connection.try_clone()?;
     let mut frames = Frames::of(connection);
-    let mut answers = Vec::new();
+    let mut responses = Vec::new();
+
     loop {
-        let goes_on = frames.read(|frame| {
+        let is_open = frames.read(|frame| {
             if frame.head.starts_with(b"SEND\n") {
-                shared.arrivals().take(frame.body);
+                state.arrivals().take(frame.body);
             } else if frame.head.starts_with(b"CONNECT\n") || frame.head.starts_with(b"STOMP\n") {
-                answers.extend_from_slice(b"CONNECTED\nversion:1.2\nheart-beat:0,0\n\n\0");
+                responses.extend_from_slice(b"CONNECTED\nversion:1.2\nheart-beat:0,0\n\n\0");
             }
             if let Some(id) = header(frame.head, "receipt") {
-                write!(answers, "RECEIPT\nreceipt-id:{id}\n\n\0")?;
+                write!(responses, "RECEIPT\nreceipt-id:{id}\n\n\0")?;
             }
             Ok(())
         })?;
-        answering.write_all(&answers)?;
-        answers.clear();
-        if !goes_on {
+
+        writer.write_all(&responses)?;
+        responses.clear();
+        if !is_open {
             return Ok(());
         }
     }
 }
 
 /// Consumes until the broker or the sink closes the session.
-pub(super) fn consume(address: SocketAddr, prefetch: usize, shared: &Shared) -> Result<()> {
+pub(super) fn consume(address: SocketAddr, prefetch: usize, state: &Shared) -> Result<()> {
     let mut connection = TcpStream::connect(address)?;
     connection.set_nodelay(true)?;
     connection.set_read_timeout(Some(ACK_DELAY))?;
-    let mut acking = connection.try_clone()?;
+    let mut writer = connection.try_clone()?;
     connection.write_all(b"CONNECT\naccept-version:1.2\nhost:/\nheart-beat:0,0\n\n\0")?;
     let mut frames = Frames::of(connection);
+
     // The ACK of the last message covers all messages before it.
-    let (mut unacknowledged, mut last) = (0, String::new());
+    let mut unacknowledged = 0;
+    let mut last_ack_id = String::new();
     loop {
-        let read = frames.read(|frame| {
+        let result = frames.read(|frame| {
             if frame.head.starts_with(b"CONNECTED\n") {
                 let subscribe = format!(
                     "SUBSCRIBE\nid:0\ndestination:{QUEUE}\nack:client\nprefetch-count:{prefetch}\n\
                      receipt:subscribed\n\n\0"
                 );
-                acking.write_all(subscribe.as_bytes())?;
+                writer.write_all(subscribe.as_bytes())?;
             } else if frame.head.starts_with(b"RECEIPT\n") {
-                shared.keep(&acking)?;
+                state.keep(&writer)?;
             } else if frame.head.starts_with(b"MESSAGE\n") {
-                shared.arrivals().take(frame.body);
-                last = header(frame.head, "ack").context("a MESSAGE without ack")?.to_owned();
+                state.arrivals().take(frame.body);
+                last_ack_id = header(frame.head, "ack").context("a MESSAGE without ack")?.to_owned();
                 unacknowledged += 1;
                 if unacknowledged >= prefetch / 4 {
                     unacknowledged = 0;
-                    acknowledge(&mut acking, &last)?;
+                    acknowledge(&mut writer, &last_ack_id)?;
                 }
             } else {
                 bail!("the broker says {}", frame.head.escape_ascii());
             }
             Ok(())
         });
-        match read {
+
+        match result {
             Ok(true) => {}
             Ok(false) => bail!("the broker ended it"),
-            Err(error) if is_silence(&error) && shared.closed.is_cancelled() => return Ok(()),
+            Err(error) if is_silence(&error) && state.closed.is_cancelled() => return Ok(()),
             Err(error) if is_silence(&error) => {
                 if unacknowledged > 0 {
                     unacknowledged = 0;
-                    acknowledge(&mut acking, &last)?;
+                    acknowledge(&mut writer, &last_ack_id)?;
                 }
             }
             Err(error) => return Err(error),
@@ -173,6 +182,7 @@ mod tests {
             let (_, used) = first_frame(&bytes).unwrap().unwrap();
             assert_eq!(used, frame.len());
         }
+
         let (frame, _) = first_frame(b"MESSAGE\nack:7\ncontent-length:3\n\na\0b\0").unwrap().unwrap();
         assert_eq!((frame.body, header(frame.head, "ack")), (&b"a\0b"[..], Some("7")));
         assert!(first_frame(b"MESSAGE\ncontent-length:1\n\nabc\0").is_err());

@@ -21,38 +21,40 @@ fn the_mesh_of_three_sites_works_as_the_page_says() {
     let [us, dmz, eu] = &sites;
 
     scratch.write("topology.yaml", &page.block("yaml"));
-    for question in page.block("console").split("$ ").skip(1) {
-        let (typed, answer) = question.split_once('\n').unwrap();
-        assert_eq!(us.run(typed), answer);
+    for example in page.block("console").split("$ ").skip(1) {
+        let (command_line, expected_output) = example.split_once('\n').unwrap();
+        assert_eq!(us.run(command_line), expected_output);
     }
+
     us.run(&script("3. Create the certificates"));
     let [_us, _dmz, eu_agent] = sites.each_ref().map(|site| {
         site.run(&script("4. Start the agents").replace("site=us", &format!("site={}", site.name)));
         site.start_agent()
     });
     let graphite = eu.start("graphite", "packetboat sink");
-    let arrives =
+    let wait_for_metric =
         |metric: &str| until(LIMIT, metric, || when(graphite.log().contains(metric), graphite.log()));
 
     us.shows(&script("5. Send a metric"), "login succeeded");
     dmz.shows(&script("5. Send a metric").replace("site=us", "site=dmz"), "valid");
-    arrives("us.load 0.5 ");
-    arrives("dmz.load 0.5 ");
+    wait_for_metric("us.load 0.5 ");
+    wait_for_metric("dmz.load 0.5 ");
     eu.shows(&script("6. Watch the mesh"), "3 of 3 nodes responding");
 
     eu.run(&script("7. Add the alerts"));
     let _prometheus = start_prometheus(eu, &page.block("yaml prometheus.yml"), "2s");
-    let finds =
+    let wait_for_series =
         |query: &str| eu.shows(&format!("promtool query instant http://127.0.0.1:9090 \"{query}\""), "=>");
-    finds("sum(up) == 3");
+    wait_for_series("sum(up) == 3");
 
     drop(eu_agent);
-    finds("ALERTS{alertname='PacketboatDown', node='eu'}");
-    finds("ALERTS{alertname='PacketboatLinkDown', node='us'}");
+    wait_for_series("ALERTS{alertname='PacketboatDown', node='eu'}");
+    wait_for_series("ALERTS{alertname='PacketboatLinkDown', node='us'}");
     look_for_a_missing_metric(us);
+
     let _eu_agent = eu.start_agent();
-    arrives("web.load 0.7 ");
-    arrives("web.test 1 ");
+    wait_for_metric("web.load 0.7 ");
+    wait_for_metric("web.test 1 ");
     eu.shows(&script("8. Rehearse an outage"), "No unexplained batches");
 }
 
@@ -60,11 +62,12 @@ fn the_mesh_of_three_sites_works_as_the_page_says() {
 /// rejected.
 fn look_for_a_missing_metric(site: &Site<'_>) {
     site.run("printf 'web.load 0.7\nweb.load high\n' >/dev/tcp/127.0.0.1/2113");
+
     let page = Page::of_manual("troubleshooting.md").section("Find a missing metric");
     let steps = page.blocks();
-    let answers = ["link eu", "web.load high", "reaches the database", "web.load 0.7", "eu", ""];
-    assert_eq!(steps.len(), answers.len());
-    for (step, answer) in steps.iter().zip(answers) {
-        site.shows(&step.text.replace("edge", site.name), answer);
+    let expected_outputs = ["link eu", "web.load high", "reaches the database", "web.load 0.7", "eu", ""];
+    assert_eq!(steps.len(), expected_outputs.len());
+    for (step, expected_output) in steps.iter().zip(expected_outputs) {
+        site.shows(&step.text.replace("edge", site.name), expected_output);
     }
 }

@@ -15,29 +15,34 @@ fn on_a_full_disk_good_lines_are_delivered_and_bad_ones_wait_for_room() {
         dead_letters: Some(disk.path().join("packetboat")),
         ..Plan::of(Broker::shared(Kind::RabbitMq), 1)
     };
-    let mut drain = plan.subscribe();
+    let mut group = plan.subscribe();
     let points = Points::new("messages.disk", 10, 100);
-    let mut session = drain.broker.connect();
-    for round in 0..2 {
-        let (first, half, last) = (50 * round, 50 * round + 25, 50 * round + 50);
-        let mixed = points.lines(first..half) + "bad line of mine\n";
-        session.send(&drain.queue, mixed.as_bytes()).unwrap();
-        session
-            .write("SEND", &[("destination", &drain.queue), ("packetboat-wire", "1")], b"not of a node")
-            .unwrap();
-        session.send(&drain.queue, points.lines(half..last).as_bytes()).unwrap();
+    let mut session = group.broker.connect();
 
-        let consumer = &mut drain.consumers[0];
-        let arrived = || consumer.sink.ledger().distinct();
-        until(LIMIT, "all good lines", || when(arrived() == last, arrived()));
+    for round in 0..2 {
+        let first = 50 * round;
+        let half = 50 * round + 25;
+        let last = 50 * round + 50;
+        let mixed_lines = points.lines(first..half) + "bad line of mine\n";
+        session.send(&group.queue, mixed_lines.as_bytes()).unwrap();
+        session
+            .write("SEND", &[("destination", &group.queue), ("packetboat-wire", "1")], b"not of a node")
+            .unwrap();
+        session.send(&group.queue, points.lines(half..last).as_bytes()).unwrap();
+
+        let consumer = &mut group.consumers[0];
+        let delivered_lines = || consumer.sink.ledger().distinct();
+        until(LIMIT, "all good lines", || when(delivered_lines() == last, delivered_lines()));
         assert_eq!(consumer.process.get("/healthz").unwrap().0, 200);
+
         disk.clear();
-        let kept = 2 * (round + 1);
+        let expected_dead_letters = 2 * (round + 1);
         until(LIMIT, "all dead letters", || {
-            let kept_now = consumer.process.status()["spool"]["rejects"].clone();
-            when(kept_now == kept, kept_now)
+            let dead_letters = consumer.process.status()["spool"]["rejects"].clone();
+            when(dead_letters == expected_dead_letters, dead_letters)
         });
-        assert_eq!(consumer.rejects().len(), kept);
+        assert_eq!(consumer.rejects().len(), expected_dead_letters);
+
         if round == 0 {
             assert!(consumer.process.terminate(LIMIT).success());
             disk.fill();
@@ -46,6 +51,7 @@ fn on_a_full_disk_good_lines_are_delivered_and_bad_ones_wait_for_room() {
             consumer.subscribed();
         }
     }
-    drain.consumers[0].all_arrived(&points);
-    drain.ends_empty();
+
+    group.consumers[0].all_arrived(&points);
+    group.ends_empty();
 }

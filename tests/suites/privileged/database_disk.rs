@@ -30,33 +30,42 @@ fn topology(scratch: &Scratch, agent: &NodeFixture, database: &Database) -> std:
 #[cfg_attr(without = "testing", ignore)]
 fn a_full_disk_of_a_database_loses_nothing() {
     for kind in Kind::all() {
-        let (scratch, agent, disk) = (Scratch::new("full"), NodeFixture::new("edge"), Disk::of_mib(300));
+        let scratch = Scratch::new("full");
+        let agent = NodeFixture::new("edge");
+        let disk = Disk::of_mib(300);
         let mut database = Database::start_on(kind, &disk);
         let is_prometheus = matches!(kind, Kind::Prometheus | Kind::Prometheus3);
         let edge = agent.start(&topology(&scratch, &agent, &database), &scratch);
-        let (begin, mut second, mut expected) = (now_seconds(), 0, Samples::new());
+
+        let start_time = now_seconds();
+        let mut second = 0;
+        let mut expected = Samples::new();
         let mut send_more = || {
-            let time = begin + second;
+            let time = start_time + second;
             second += 1;
+
             // With this many series, Prometheus writes a truncated WAL record.
-            let names = (0..if is_prometheus { 2000 } else { 10 })
-                .map(|number| format!("of_second_{time}_and_number_{number}"));
-            let names: Vec<String> = names.chain(["always".to_owned()]).collect();
-            send(
-                agent.graphite(),
-                &names.iter().map(|name| format!("{name} 1 {time}\n")).collect::<String>(),
-            );
+            let series_count = if is_prometheus { 2000 } else { 10 };
+            let mut names: Vec<String> =
+                (0..series_count).map(|number| format!("of_second_{time}_and_number_{number}")).collect();
+            names.push("always".to_owned());
+
+            let text: String = names.iter().map(|name| format!("{name} 1 {time}\n")).collect();
+            send(agent.graphite(), &text);
             for name in names {
                 expected.entry(name).or_default().insert(time * 1000, 1.0);
             }
         };
         send_more();
         drained(&edge, &kind.to_string());
+
         // This writer is idle while the disk is full.
-        let (its_scratch, other) = (Scratch::new("full-other"), NodeFixture::new("other"));
-        let idle = other.start(&topology(&its_scratch, &other, &database), &its_scratch);
-        send(other.graphite(), "other 1\n");
-        drained(&idle, &kind.to_string());
+        let idle_scratch = Scratch::new("full-other");
+        let idle_node = NodeFixture::new("other");
+        let idle_agent = idle_node.start(&topology(&idle_scratch, &idle_node, &database), &idle_scratch);
+        send(idle_node.graphite(), "other 1\n");
+        drained(&idle_agent, &kind.to_string());
+
         if is_prometheus {
             disk.fill();
         } else {
@@ -69,15 +78,17 @@ fn a_full_disk_of_a_database_loses_nothing() {
             let error = edge.status()["links"][0]["last_error"].to_string();
             when(error.contains("restart it") || error.contains("answers 503"), error)
         });
+
         disk.clear();
         if is_prometheus {
             until(LIMIT, "the other link to wait, too", || {
-                send(other.graphite(), &format!("other.{} 1\n", now_seconds()));
-                let error = idle.status()["links"][0]["last_error"].to_string();
+                send(idle_node.graphite(), &format!("other.{} 1\n", now_seconds()));
+                let error = idle_agent.status()["links"][0]["last_error"].to_string();
                 when(error.contains("restart it"), error)
             });
             database.restart();
         }
+
         arrived(&database, &expected);
         database.restart();
         arrived(&database, &expected);
@@ -92,30 +103,31 @@ fn carbon_keeps_metrics_through_bad_ones_a_restart_and_a_full_disk() {
     let mut carbon = Carbon::start_packaged(disk.path(), &settings_of_manual());
     let edge = Edge::before_graphite(carbon.address());
     let points = new_metrics("kept", 20);
-    let all_written = |carbon: &Carbon, points: &[(String, i64, f64)]| {
+    let wait_until_written = |carbon: &Carbon, points: &[(String, i64, f64)]| {
         until(LIMIT, "every value in whisper", || {
             let missing = missing(&carbon.whisper(), points);
             when(missing == 0, format!("{missing} of {} missing", points.len()))
         });
     };
+
     let (first, rest) = points.split_at(20);
     let time = first[0].1;
-    let bad =
+    let bad_lines =
         format!("{} 1 {time}\ntag;none 1 {time}\ntag;a=~b 1 {time}\n..a..b 1 {time}\n", "x".repeat(300));
-    send(edge.graphite(), &(bad + &lines(first)));
+    send(edge.graphite(), &(bad_lines + &lines(first)));
     edge.drained();
-    all_written(&carbon, first);
+    wait_until_written(&carbon, first);
 
     carbon.stop();
     let (second, third) = rest.split_at(20);
     send(edge.graphite(), &lines(second));
     carbon.restart();
     edge.drained();
-    all_written(&carbon, second);
+    wait_until_written(&carbon, second);
 
     // The whisper files are already allocated.
     disk.fill();
     send(edge.graphite(), &lines(third));
     edge.drained();
-    all_written(&carbon, third);
+    wait_until_written(&carbon, third);
 }

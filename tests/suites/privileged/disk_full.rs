@@ -36,15 +36,18 @@ const LINES_A_PART: usize = 20;
 
 #[test]
 fn on_a_full_disk_an_agent_refuses_lines_drains_and_recovers() {
-    let (disk, fixture) = (Disk::of_mib(DISK_MIB), AgentFixture::new("disk-full"));
+    let disk = Disk::of_mib(DISK_MIB);
+    let fixture = AgentFixture::new("disk-full");
     let topology = fixture.topology(&spool_on(&disk));
     fixture.sink.proxy().cut();
     let mut agent = fixture.agent(&topology);
     let load = Load::new();
+
     std::thread::scope(|scope| {
         let _stop = StopAtEnd(&load.stopped);
         load.start(scope, &fixture);
         until(LIMIT, "a backlog", || when(load.taken() >= 2_000, load.taken()));
+
         disk.fill();
         refuses(&agent);
 
@@ -60,6 +63,7 @@ fn on_a_full_disk_an_agent_refuses_lines_drains_and_recovers() {
         let before = load.taken();
         until(LIMIT, "more to be taken", || when(load.taken() > before + 500, load.taken()));
     });
+
     check(&fixture, &mut agent, &load);
     assert!(agent.log().contains("has free space again"), "the log reports the recovery");
 }
@@ -77,27 +81,32 @@ fn full_batches_of_such_a_sender_are_not_lost_either() {
     check_sender_without_receipts(140);
 }
 
-fn check_sender_without_receipts(lines_at_once: usize) {
-    let (disk, fixture) = (Disk::of_mib(DISK_MIB), AgentFixture::new("disk-full-plain"));
+fn check_sender_without_receipts(lines_per_write: usize) {
+    let disk = Disk::of_mib(DISK_MIB);
+    let fixture = AgentFixture::new("disk-full-plain");
     let topology = fixture.topology(&spool_on(&disk));
     fixture.sink.proxy().cut();
     let agent = fixture.agent(&topology);
-    let (points, mut sent) = (Points::bulky("plain", 500, 50_000), 0);
+
+    let points = Points::bulky("plain", 500, 50_000);
+    let mut sent_lines = 0;
     let mut connection = TcpStream::connect(fixture.graphite()).unwrap();
     let mut send = || {
-        connection.write_all(points.lines(sent..sent + lines_at_once).as_bytes()).unwrap();
-        sent += lines_at_once;
+        connection.write_all(points.lines(sent_lines..sent_lines + lines_per_write).as_bytes()).unwrap();
+        sent_lines += lines_per_write;
     };
+
     disk.fill();
     until(LIMIT, "503 from /readyz", || {
         send();
         when(agent.get("/readyz").unwrap().0 == 503, "it is ready")
     });
     send();
+
     disk.clear();
     fixture.sink.proxy().restore();
     until(LIMIT, "every line", || {
-        let missing = fixture.sink.ledger().compare(&points, 0..sent).missing;
+        let missing = fixture.sink.ledger().compare(&points, 0..sent_lines).missing;
         when(missing.is_empty(), format!("{missing:?} are missing"))
     });
 }
@@ -105,41 +114,51 @@ fn check_sender_without_receipts(lines_at_once: usize) {
 /// The other process also consumes the reserve and keeps the disk full, so even confirming a batch can fail.
 #[test]
 fn an_agent_survives_a_disk_that_another_process_keeps_full() {
-    let (disk, fixture) = (Disk::of_mib(DISK_MIB), AgentFixture::new("disk-kept-full"));
+    let disk = Disk::of_mib(DISK_MIB);
+    let fixture = AgentFixture::new("disk-kept-full");
     let topology = fixture.topology(&spool_on(&disk));
     fixture.sink.proxy().cut();
     let mut agent = fixture.agent(&topology);
+
     let load = Load::new();
-    let mended = AtomicBool::new(false);
+    let should_stop_filling = AtomicBool::new(false);
     std::thread::scope(|scope| {
         let _stop = StopAtEnd(&load.stopped);
         load.start(scope, &fixture);
         until(LIMIT, "a backlog", || when(load.taken() >= 2_000, load.taken()));
-        let _stop_filling = StopAtEnd(&mended);
+
+        let _stop_filling = StopAtEnd(&should_stop_filling);
         let filler = scope.spawn(|| {
-            while !mended.load(Ordering::SeqCst) {
+            while !should_stop_filling.load(Ordering::SeqCst) {
                 disk.fill();
             }
         });
         refuses(&agent);
+
         fixture.sink.proxy().restore();
         fixture.drained(&agent);
         assert!(agent.is_running());
         assert_eq!(agent.get("/readyz").unwrap().0, 503);
-        mended.store(true, Ordering::SeqCst);
+
+        should_stop_filling.store(true, Ordering::SeqCst);
         filler.join().unwrap();
         disk.clear();
         agent.ready();
     });
+
     check(&fixture, &mut agent, &load);
 }
 
 /// The replicas need twice the space of the backlog, and more than the reserve.
 #[test]
 fn a_move_into_a_ring_waits_for_its_shards_on_a_full_disk() {
-    let (disk, fixture) = (Disk::of_mib(DISK_MIB), AgentFixture::new("disk-full-ring"));
+    let disk = Disk::of_mib(DISK_MIB);
+    let fixture = AgentFixture::new("disk-full-ring");
     let shards = [&fixture.sink, &Sink::alone()];
-    shards.iter().for_each(|shard| shard.proxy().leave());
+    for shard in shards {
+        shard.proxy().leave();
+    }
+
     let mut agent = fixture.agent(&fixture.topology(&spool_on(&disk)));
     let points = Points::incompressible("ring", 36_000);
     plaintext(fixture.graphite(), &points, points.all()).unwrap();
@@ -150,21 +169,26 @@ fn a_move_into_a_ring_waits_for_its_shards_on_a_full_disk() {
         "name: ring, graphite: {{ ring: ['{one}:a', '{other}:b'], replicas: 2, diverse_replicas: false }}"
     );
     let _agent = fixture.agent(&fixture.topology_with(&spool_on(&disk), &ring));
+
     disk.fill();
     disk.free(4 << 20);
     let mut command = Process::command(binary());
     command.args(["spool", "move", "--from", LINK, "--to", "ring", "--dir"]).arg(disk.path().join("spool"));
     let log = fixture.scratch().path().join("move.log");
     let _moving = Process::spawn("spool move", &mut command, &log);
-    let prints = |text: &str| {
+    let wait_for_output = |text: &str| {
         until(4 * LIMIT, text, || {
-            let printed = std::fs::read_to_string(&log).unwrap();
-            when(printed.contains(text), printed)
+            let output = std::fs::read_to_string(&log).unwrap();
+            when(output.contains(text), output)
         })
     };
-    prints("the rest will move as the shards drain");
-    shards.iter().for_each(|shard| shard.proxy().restore());
-    prints("done: 36,000 metrics");
+
+    wait_for_output("the rest will move as the shards drain");
+
+    for shard in shards {
+        shard.proxy().restore();
+    }
+    wait_for_output("done: 36,000 metrics");
     for shard in shards {
         until(LIMIT, "every line", || {
             when(shard.ledger().distinct() == points.count(), shard.ledger().distinct())
@@ -176,7 +200,8 @@ fn a_move_into_a_ring_waits_for_its_shards_on_a_full_disk() {
 /// the link has drained the previous one.
 #[test]
 fn an_agent_salvages_a_damaged_file_on_a_full_disk() {
-    let (disk, fixture) = (Disk::of_mib(DISK_MIB), AgentFixture::new("disk-full-salvage"));
+    let disk = Disk::of_mib(DISK_MIB);
+    let fixture = AgentFixture::new("disk-full-salvage");
     let topology = fixture.topology(&spool_on(&disk));
     fixture.sink.proxy().leave();
     let mut agent = fixture.agent(&topology);
@@ -188,14 +213,17 @@ fn an_agent_salvages_a_damaged_file_on_a_full_disk() {
     let database = std::fs::File::options().write(true).open(disk.path().join("spool/spool.db")).unwrap();
     database.write_all_at(&[0xa5; 4096], 0).unwrap();
     drop(database);
+
     disk.fill();
     agent.restart();
     agent.answers();
     assert!(agent.backlog(LINK) > 0);
+
     fixture.sink.proxy().restore();
     fixture.drained(&agent);
     assert_eq!(fixture.sink.ledger().compare(&points, points.all()).missing, [0; 0]);
     assert_eq!(agent.link_status(LINK)["dropped_corrupt"]["lines"], 0);
+
     disk.clear();
     agent.ready();
     assert!(agent.terminate(LIMIT).success());
@@ -204,10 +232,12 @@ fn an_agent_salvages_a_damaged_file_on_a_full_disk() {
 /// A clean shutdown removes the write-ahead log. The next start uses the reserve to create a new one.
 #[test]
 fn an_agent_starts_and_drains_on_a_full_disk() {
-    let (disk, fixture) = (Disk::of_mib(DISK_MIB), AgentFixture::new("disk-full-start"));
+    let disk = Disk::of_mib(DISK_MIB);
+    let fixture = AgentFixture::new("disk-full-start");
     let topology = fixture.topology(&spool_on(&disk));
     fixture.sink.proxy().cut();
     let mut agent = fixture.agent(&topology);
+
     let points = Points::bulky("start", 500, 5_000);
     plaintext(fixture.graphite(), &points, points.all()).unwrap();
     assert!(agent.terminate(LIMIT).success());
@@ -216,11 +246,13 @@ fn an_agent_starts_and_drains_on_a_full_disk() {
     agent.restart();
     agent.answers();
     refuses(&agent);
+
     // The next start finds a write-ahead log, and no reserve.
     agent.kill();
     disk.fill();
     agent.restart();
     agent.answers();
+
     fixture.sink.proxy().restore();
     fixture.drained(&agent);
     assert_eq!(fixture.sink.ledger().compare(&points, points.all()).missing, [0; 0]);
@@ -237,20 +269,27 @@ fn an_agent_starts_and_drains_on_a_full_disk() {
 /// as free.
 #[test]
 fn a_limit_that_follows_the_disk_does_not_shrink_with_the_backlog() {
-    let (disk, fixture) = (Disk::of_mib(DISK_MIB), AgentFixture::new("disk-limit"));
+    let disk = Disk::of_mib(DISK_MIB);
+    let fixture = AgentFixture::new("disk-limit");
     let topology = fixture.topology(&format!("dir: {}", disk.path().join("spool").display()));
     fixture.sink.proxy().cut();
     let mut agent = fixture.agent(&topology);
+
     let limit = |agent: &Packetboat| agent.status()["spool"]["limit_bytes"].as_u64().unwrap();
-    let first = limit(&agent);
-    assert!((DISK_MIB << 20) / 3 < first && first <= (DISK_MIB << 20) / 2, "{first}");
+    let initial_limit = limit(&agent);
+    assert!((DISK_MIB << 20) / 3 < initial_limit && initial_limit <= (DISK_MIB << 20) / 2, "{initial_limit}");
+
     let points = Points::incompressible("limit", 15_000);
     plaintext(fixture.graphite(), &points, points.all()).unwrap();
     assert!(agent.terminate(LIMIT).success());
+
     agent.restart();
     agent.ready();
-    let second = limit(&agent);
-    assert!(second.abs_diff(first) < first / 20, "{first} bytes, after a restart {second}");
+    let limit_after_restart = limit(&agent);
+    assert!(
+        limit_after_restart.abs_diff(initial_limit) < initial_limit / 20,
+        "{initial_limit} bytes, after a restart {limit_after_restart}"
+    );
 }
 
 /// An agent whose link is down, with `points` in its spool.
@@ -274,50 +313,65 @@ fn delivers(fixture: &AgentFixture, agent: &Packetboat, points: &Points) {
 fn fill_under(agent: &Packetboat, fixture: &AgentFixture, disk: &Disk) {
     let lines = Points::bulky("filling", 500, 200).lines(0..200);
     let udp = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
+
     until(LIMIT, "a full disk", || {
         disk.fill();
-        lines.split_inclusive('\n').for_each(|line| drop(udp.send_to(line.as_bytes(), fixture.graphite())));
+        for line in lines.split_inclusive('\n') {
+            drop(udp.send_to(line.as_bytes(), fixture.graphite()));
+        }
         when(agent.status()["spool"]["is_full"] == true && disk.free_bytes() < 1 << 20, disk.free_bytes())
     });
 }
 
 /// Changes the link to force a spool write, sends SIGHUP, and waits until the reload completes or the log contains
-/// `other`.
-fn reload(agent: &mut Packetboat, fixture: &AgentFixture, other: Option<&str>) {
-    let before = agent.log().matches(RELOADED).count();
+/// `other_message`.
+fn reload(agent: &mut Packetboat, fixture: &AgentFixture, other_message: Option<&str>) {
+    let earlier_reloads = agent.log().matches(RELOADED).count();
+
     let text = std::fs::read_to_string(fixture.scratch().path().join("topology.yaml")).unwrap();
-    let [plain, changed] = ["name: sink,", "max_age: 7d, name: sink,"];
+    let plain = "name: sink,";
+    let changed = "max_age: 7d, name: sink,";
     assert!(text.contains(plain), "{text}");
     let text =
         if text.contains(changed) { text.replace(changed, plain) } else { text.replace(plain, changed) };
     fixture.scratch().write("topology.yaml", &text);
+
     agent.signal(Signal::HUP);
     until(LIMIT, RELOADED, || {
         let log = agent.log();
         assert!(agent.is_running(), "the reload ended the agent: {log}");
-        when(log.matches(RELOADED).count() > before || other.is_some_and(|other| log.contains(other)), log)
+
+        let has_reloaded = log.matches(RELOADED).count() > earlier_reloads;
+        let has_other_message = other_message.is_some_and(|message| log.contains(message));
+        when(has_reloaded || has_other_message, log)
     });
 }
 
 #[test]
 fn an_agent_reloads_on_a_disk_that_another_process_keeps_full() {
-    let (disk, fixture) = (Disk::of_mib(DISK_MIB), AgentFixture::new("disk-reload"));
+    let disk = Disk::of_mib(DISK_MIB);
+    let fixture = AgentFixture::new("disk-reload");
     let points = Points::bulky("reload", 500, 2_000);
     let mut agent = with_backlog(&fixture, &format!("dir: {}", disk.path().join("spool").display()), &points);
     let limit = agent.status()["spool"]["limit_bytes"].clone();
     fill_under(&agent, &fixture, &disk);
-    let done = AtomicBool::new(false);
+
+    let should_stop_filling = AtomicBool::new(false);
     std::thread::scope(|scope| {
-        let _stop_filling = StopAtEnd(&done);
+        let _stop_filling = StopAtEnd(&should_stop_filling);
         scope.spawn(|| {
-            while !done.load(Ordering::SeqCst) {
+            while !should_stop_filling.load(Ordering::SeqCst) {
                 disk.fill();
             }
         });
-        (0..20).for_each(|_| reload(&mut agent, &fixture, None));
+
+        for _ in 0..20 {
+            reload(&mut agent, &fixture, None);
+        }
         assert_eq!(agent.status()["spool"]["limit_bytes"], limit);
         delivers(&fixture, &agent, &points);
     });
+
     disk.clear();
     agent.ready();
     assert!(agent.terminate(LIMIT).success());
@@ -328,17 +382,21 @@ fn an_agent_reloads_on_a_disk_that_another_process_keeps_full() {
 #[test]
 fn a_reload_that_cannot_write_waits_for_room() {
     const WAITS: &str = "the reload is waiting because the spool disk is full";
-    let (disk, fixture) = (Disk::of_mib(DISK_MIB), AgentFixture::new("disk-reload-waits"));
+    let disk = Disk::of_mib(DISK_MIB);
+    let fixture = AgentFixture::new("disk-reload-waits");
     let points = Points::bulky("waits", 500, 100);
     let mut agent = with_backlog(&fixture, &spool_on(&disk), &points);
+
     let reader = rusqlite::Connection::open(disk.path().join("spool/spool.db")).unwrap();
     reader.execute_batch("BEGIN; SELECT 1 FROM batch WHERE id = 0").unwrap();
     fill_under(&agent, &fixture, &disk);
+
     until(LIMIT, WAITS, || {
         disk.fill();
         reload(&mut agent, &fixture, Some(WAITS));
         when(agent.log().contains(WAITS), "the log has room")
     });
+
     disk.clear();
     agent.ready();
     delivers(&fixture, &agent, &points);
@@ -347,12 +405,14 @@ fn a_reload_that_cannot_write_waits_for_room() {
 /// There is enough space for one block in each page of SQLite's shared memory, but not for all blocks.
 #[test]
 fn a_start_with_a_few_free_blocks_names_the_full_disk() {
-    let (disk, fixture) = (Disk::of_mib(DISK_MIB), AgentFixture::new("disk-few-blocks"));
+    let disk = Disk::of_mib(DISK_MIB);
+    let fixture = AgentFixture::new("disk-few-blocks");
     let points = Points::bulky("blocks", 500, 100);
     let mut agent = with_backlog(&fixture, &spool_on(&disk), &points);
     assert!(agent.terminate(LIMIT).success());
     std::fs::remove_file(disk.path().join("spool/spool.reserve")).unwrap();
     disk.fill();
+
     for starts in 1..=10 {
         disk.free(4096);
         agent.restart();
@@ -360,6 +420,7 @@ fn a_start_with_a_few_free_blocks_names_the_full_disk() {
         assert_eq!(status.code(), Some(1), "{status} at start {starts}");
     }
     assert_eq!(agent.log().matches("its disk is full").count(), 10, "{}", agent.log());
+
     disk.free(1 << 20);
     agent.restart();
     agent.answers();
@@ -368,14 +429,17 @@ fn a_start_with_a_few_free_blocks_names_the_full_disk() {
 
 #[test]
 fn an_agent_starts_and_works_without_a_free_inode() {
-    let (disk, fixture) = (Disk::of_mib(64), AgentFixture::new("disk-inodes"));
+    let disk = Disk::of_mib(64);
+    let fixture = AgentFixture::new("disk-inodes");
     let points = Points::bulky("inodes", 500, 500);
     let mut agent = with_backlog(&fixture, &spool_on(&disk), &points);
     assert!(agent.terminate(LIMIT).success());
+
     disk.use_up_inodes();
     agent.restart();
     agent.ready();
     assert!(agent.log().contains("no free inode"), "{}", agent.log());
+
     reload(&mut agent, &fixture, None);
     let more = Points::bulky("more", 500, 500);
     plaintext(fixture.graphite(), &more, more.all()).unwrap();
@@ -386,14 +450,17 @@ fn an_agent_starts_and_works_without_a_free_inode() {
 /// The full reserve is 50 MiB, which never fits on this disk.
 #[test]
 fn an_agent_takes_metrics_again_with_the_room_that_it_asks_for() {
-    let (disk, fixture) = (Disk::of_mib(80), AgentFixture::new("disk-room"));
+    let disk = Disk::of_mib(80);
+    let fixture = AgentFixture::new("disk-room");
     let points = Points::bulky("room", 500, 500);
     let mut agent = with_backlog(&fixture, &spool_on(&disk).replace("64MiB", "200MiB"), &points);
     fill_under(&agent, &fixture, &disk);
+
     let status = agent.status();
     let mib = status["spool"]["disk_lacks_bytes"].as_u64().unwrap().div_ceil(1 << 20);
     assert!((1..=17).contains(&mib), "{mib} MiB");
     assert!(status["problems"].to_string().contains(&format!("free up {mib}.0 MiB to resume")), "{status}");
+
     disk.free(mib << 20);
     agent.ready();
     let more = Points::bulky("more", 500, 500);
@@ -404,39 +471,51 @@ fn an_agent_takes_metrics_again_with_the_room_that_it_asks_for() {
 
 #[test]
 fn an_agent_that_has_filled_its_disk_takes_metrics_again_as_it_drains() {
-    let (disk, fixture) = (Disk::of_mib(32), AgentFixture::new("disk-own"));
+    let disk = Disk::of_mib(32);
+    let fixture = AgentFixture::new("disk-own");
     fixture.sink.proxy().leave();
     let mut agent = fixture.agent(&fixture.topology(&spool_on(&disk).replace("64MiB", "200MiB")));
+
     let points = Points::incompressible("own", 40_000);
     let stopped = AtomicBool::new(false);
-    let taken = std::thread::scope(|scope| {
-        // The agent either rejects the last part or applies backpressure.
-        let is_end = |&first: &usize| {
-            stopped.load(Ordering::SeqCst)
-                || plaintext(fixture.graphite(), &points, first..first + 500).is_err()
-        };
-        let mut firsts = points.all().step_by(500);
-        let producer = scope.spawn(move || firsts.find(is_end));
+    let accepted_lines = std::thread::scope(|scope| {
+        let producer = scope.spawn(|| {
+            for first in points.all().step_by(500) {
+                if stopped.load(Ordering::SeqCst) {
+                    return Some(first);
+                }
+                // The agent either rejects the last chunk or applies backpressure.
+                if plaintext(fixture.graphite(), &points, first..first + 500).is_err() {
+                    return Some(first);
+                }
+            }
+            None
+        });
+
         refuses(&agent);
         stopped.store(true, Ordering::SeqCst);
         fixture.sink.proxy().restore();
         producer.join().unwrap().unwrap()
     });
+
     fixture.drained(&agent);
     agent.ready();
-    assert_eq!(fixture.sink.ledger().compare(&points, 0..taken).missing, [0; 0]);
+    assert_eq!(fixture.sink.ledger().compare(&points, 0..accepted_lines).missing, [0; 0]);
 }
 
 #[test]
 fn a_limit_that_was_found_on_a_full_disk_rises_once_there_is_room() {
-    let (disk, fixture) = (Disk::of_mib(DISK_MIB), AgentFixture::new("disk-limit-rises"));
+    let disk = Disk::of_mib(DISK_MIB);
+    let fixture = AgentFixture::new("disk-limit-rises");
     let mut agent =
         fixture.agent(&fixture.topology(&format!("dir: {}", disk.path().join("spool").display())));
     assert!(agent.terminate(LIMIT).success());
+
     disk.fill();
     agent.restart();
     agent.answers();
     disk.clear();
+
     until(LIMIT, "a higher limit", || {
         let limit = agent.status()["spool"]["limit_bytes"].as_u64().unwrap();
         when(limit > (DISK_MIB << 20) / 4, limit)
@@ -445,18 +524,22 @@ fn a_limit_that_was_found_on_a_full_disk_rises_once_there_is_room() {
 
 #[test]
 fn commands_work_on_the_full_or_read_only_disk_of_a_stopped_agent() {
-    let (disk, fixture) = (Disk::of_mib(DISK_MIB), AgentFixture::new("disk-stopped"));
+    let disk = Disk::of_mib(DISK_MIB);
+    let fixture = AgentFixture::new("disk-stopped");
     let dir = disk.path().join("spool").display().to_string();
     let mut agent = with_backlog(&fixture, &format!("dir: {dir}, {SPOOL}"), &Points::new("stopped", 10, 100));
     assert!(agent.terminate(LIMIT).success());
+
     let run = |words: &[&str]| {
         let output = command(&[&["spool"], words, &["--dir", &dir]].concat());
         assert!(output.status.success(), "{output:?}");
         String::from_utf8(output.stdout).unwrap()
     };
+
     disk.make_read_only();
     assert_eq!(run(&["export"]).matches("stopped.").count(), 100);
     assert!(run(&["discard", "--waiting", "--dry-run"]).contains("to be discarded"), "a dry run only reads");
+
     disk.make_writable();
     disk.fill();
     assert_eq!(run(&["export"]).matches("stopped.").count(), 100);
@@ -466,16 +549,19 @@ fn commands_work_on_the_full_or_read_only_disk_of_a_stopped_agent() {
 /// A snapshot of a running agent includes a write-ahead log. A backup may lack the log's index.
 #[test]
 fn commands_read_every_kind_of_read_only_snapshot() {
-    let (disk, fixture) = (Disk::of_mib(DISK_MIB), AgentFixture::new("disk-snapshot"));
+    let disk = Disk::of_mib(DISK_MIB);
+    let fixture = AgentFixture::new("disk-snapshot");
     let [stopped, running, backup] = ["stopped", "running", "backup"].map(|name| disk.path().join(name));
     let spool = format!("dir: {}, {SPOOL}", stopped.display());
     let mut agent = with_backlog(&fixture, &spool, &Points::new("snapshot", 10, 100));
+
     for (copy, files) in [(&running, &["", "-wal", "-shm"][..]), (&backup, &["", "-wal"])] {
         std::fs::create_dir(copy).unwrap();
         for file in files.iter().map(|suffix| format!("spool.db{suffix}")) {
             std::fs::copy(stopped.join(&file), copy.join(&file)).unwrap();
         }
     }
+
     assert!(agent.terminate(LIMIT).success());
     disk.make_read_only();
     for dir in [stopped, running, backup] {
@@ -504,16 +590,19 @@ fn pushed_batches_keep_strict_order_although_single_commits_fail() {
 /// Agent `b` receives the backlog of agent `a`, and some of its writes fail with `ENOSPC`. Each fsync takes `sync_ms`.
 /// On a slow disk, later batches queue behind the failing commit, and the spool checks for free space before reading
 /// them.
-fn keeps_strict_order(keys_of_a: &[&str], keys_of_b: &[&str], sync_ms: u32) {
+fn keeps_strict_order(sender_settings: &[&str], receiver_settings: &[&str], sync_ms: u32) {
     const FULL: &str = "inject=pwrite64:error=ENOSPC:when=200..1400+300";
-    let slow = format!("inject=fdatasync:delay_enter={sync_ms}000");
-    let (scratch, points) = (Scratch::new("in-order"), Points::new("ordered", 1000, 200_000));
-    let [a, b] = ["a", "b"].map(NodeFixture::new);
-    let entries = a.entry(&scratch, keys_of_a) + &b.entry(&scratch, keys_of_b);
+    let sync_delay = format!("inject=fdatasync:delay_enter={sync_ms}000");
+    let scratch = Scratch::new("in-order");
+    let points = Points::new("ordered", 1000, 200_000);
+    let [sender_node, receiver_node] = ["a", "b"].map(NodeFixture::new);
+    let entries =
+        sender_node.entry(&scratch, sender_settings) + &receiver_node.entry(&scratch, receiver_settings);
     let topology =
         scratch.write("topology.yaml", &format!("mesh: test\nself_metrics: off\nagents:\n{entries}"));
-    let mut sender = a.start(&topology, &scratch);
-    plaintext(a.graphite(), &points, points.all()).unwrap();
+
+    let mut sender = sender_node.start(&topology, &scratch);
+    plaintext(sender_node.graphite(), &points, points.all()).unwrap();
     // After a start, all batches are in one lane.
     assert!(sender.terminate(LIMIT).success());
     sender.restart();
@@ -521,13 +610,15 @@ fn keeps_strict_order(keys_of_a: &[&str], keys_of_b: &[&str], sync_ms: u32) {
 
     let trace = scratch.path().join("trace").display().to_string();
     let calls = "trace=pwrite64,fdatasync";
-    let strace = ["strace", "-D", "-f", "--seccomp-bpf", "-o", &trace, "-e", calls, "-e", FULL, "-e", &slow];
-    let receiver = Packetboat::start(&["agent", "b"], &topology, b.http(), &scratch, &strace);
+    let strace =
+        ["strace", "-D", "-f", "--seccomp-bpf", "-o", &trace, "-e", calls, "-e", FULL, "-e", &sync_delay];
+    let receiver = Packetboat::start(&["agent", "b"], &topology, receiver_node.http(), &scratch, &strace);
     drained(&sender, sender.status()["spool"]["links"][0]["name"].as_str().unwrap());
+
     assert!(receiver.log().contains("disk is full"), "{}", receiver.log());
-    let kept =
+    let export =
         command(&["spool", "export", "--waiting", "--dir", scratch.path().join("b").to_str().unwrap()]);
-    assert!(kept.stdout == points.lines(points.all()).as_bytes(), "the order has changed");
+    assert!(export.stdout == points.lines(points.all()).as_bytes(), "the order has changed");
 }
 
 fn spool_on(disk: &Disk) -> String {
@@ -544,12 +635,15 @@ fn refuses(agent: &Packetboat) {
 /// Checks that all confirmed lines have arrived, and are unchanged.
 fn check(fixture: &AgentFixture, agent: &mut Packetboat, load: &Load) {
     fixture.drained(agent);
+
     let comparison = fixture.sink.ledger().compare(&load.points, 0..load.next.load(Ordering::SeqCst));
-    let taken: HashSet<usize> = load.taken.lock().unwrap().iter().cloned().flatten().collect();
-    let lost: Vec<&usize> = comparison.missing.iter().filter(|number| taken.contains(number)).collect();
-    assert_eq!(lost, [&0; 0], "no receipted line is lost");
+    let confirmed_lines: HashSet<usize> = load.taken.lock().unwrap().iter().cloned().flatten().collect();
+    let lost_lines: Vec<&usize> =
+        comparison.missing.iter().filter(|number| confirmed_lines.contains(number)).collect();
+    assert_eq!(lost_lines, [&0; 0], "no receipted line is lost");
     assert_eq!(comparison.altered, [0; 0]);
     assert_eq!((comparison.strangers, fixture.sink.ledger().bad()), (0, Vec::new()));
+
     assert!(agent.terminate(LIMIT).success());
 }
 
@@ -600,12 +694,12 @@ impl Load {
         fixture: &AgentFixture,
         part: Range<usize>,
     ) -> io::Result<()> {
-        let mut open = match session.take() {
-            Some(open) => open,
+        let mut connection = match session.take() {
+            Some(connection) => connection,
             None => Stomp::connect(fixture.stomp(), &[])?,
         };
-        open.send(QUEUE, self.points.lines(part).as_bytes())?;
-        *session = Some(open);
+        connection.send(QUEUE, self.points.lines(part).as_bytes())?;
+        *session = Some(connection);
         Ok(())
     }
 

@@ -152,90 +152,100 @@ impl Site {
 #[test]
 fn the_mesh_works_through_a_firewall_that_allows_only_the_declared_directions() {
     let mesh = FirewalledSites::new();
-    let (us, dmz, eu) = (&mesh.us, &mesh.dmz, &mesh.eu);
+    let us = &mesh.us;
+    let dmz = &mesh.dmz;
+    let eu = &mesh.eu;
+
     assert!(us.reaches(eu, STOMP) && eu.reaches(dmz, STOMP));
     for (from, to) in [(dmz, eu), (dmz, us), (us, dmz), (eu, us)] {
         assert!(!from.reaches(to, STOMP), "{:?} reaches {:?}", from.host, to.host);
     }
     assert!(!us.reaches(eu, GRAPHITE) && !eu.reaches(dmz, GRAPHITE), "other ports are closed, too");
 
-    let [from_us, from_dmz] = ["us", "dmz"].map(|name| Points::new(name, 1_000, 20_000));
-    us.produces(&from_us, from_us.all());
-    dmz.produces(&from_dmz, from_dmz.all());
-    mesh.wait_for_points(from_us.count() + from_dmz.count());
+    let [us_points, dmz_points] = ["us", "dmz"].map(|name| Points::new(name, 1_000, 20_000));
+    us.produces(&us_points, us_points.all());
+    dmz.produces(&dmz_points, dmz_points.all());
+
+    mesh.wait_for_points(us_points.count() + dmz_points.count());
     us.drained("eu");
     dmz.drained("subscribers:/queue/graphite");
-    mesh.check(&from_us);
-    mesh.check(&from_dmz);
+    mesh.check(&us_points);
+    mesh.check(&dmz_points);
 }
 
 #[test]
 fn a_black_hole_on_the_way_to_the_upstream_is_noticed_and_loses_nothing() {
     let mesh = FirewalledSites::new();
-    goes_through_a_black_hole(&mesh, &mesh.us, "eu", (&mesh.us, "eu"), &mesh.dmz);
+    goes_through_a_black_hole(&mesh, &mesh.us, "eu", &mesh.us, "eu", &mesh.dmz);
 }
 
 #[test]
 fn a_black_hole_on_the_way_to_a_collected_node_is_noticed_and_loses_nothing() {
     let mesh = FirewalledSites::new();
-    goes_through_a_black_hole(&mesh, &mesh.dmz, "subscribers:/queue/graphite", (&mesh.eu, "dmz"), &mesh.us);
+    goes_through_a_black_hole(&mesh, &mesh.dmz, "subscribers:/queue/graphite", &mesh.eu, "dmz", &mesh.us);
 }
 
-/// Drops all packets between `sender` and the EU while `sender` is draining `backlog`. `link` is the connecting site
-/// and its name for the link. `neighbour` reaches the EU over another connection.
+/// Drops all packets between `sender` and the EU while `sender` is draining `backlog`. `link` is the name of the link at
+/// `connecting_site`. `unaffected_site` reaches the EU over another connection.
 fn goes_through_a_black_hole(
     mesh: &FirewalledSites,
     sender: &Site,
     backlog: &str,
-    link: (&Site, &str),
-    neighbour: &Site,
+    connecting_site: &Site,
+    link: &str,
+    unaffected_site: &Site,
 ) {
-    let (dialler, link) = link;
     let points = Points::bulky("through", 200, short_or_full(20_000, 100_000));
-    let beside = Points::new("beside", 100, 1_000);
-    dialler.wait_for_link(link, true, LIMIT);
-    let (half, is_hole) = (points.count() / 2, AtomicBool::new(false));
-    let sent = std::thread::scope(|scope| {
+    let unaffected_points = Points::new("beside", 100, 1_000);
+    connecting_site.wait_for_link(link, true, LIMIT);
+
+    let half = points.count() / 2;
+    let has_outage_started = AtomicBool::new(false);
+    let sent_lines = std::thread::scope(|scope| {
         let producer = scope.spawn(|| {
             sender.produces(&points, 0..half);
-            let mut sent = half;
+            let mut sent_lines = half;
             // Also send some points after the outage has started.
-            while sent < points.count() {
-                let is_last = is_hole.load(Ordering::SeqCst);
-                sender.produces(&points, sent..sent + PART);
-                sent += PART;
+            while sent_lines < points.count() {
+                let is_last = has_outage_started.load(Ordering::SeqCst);
+                sender.produces(&points, sent_lines..sent_lines + PART);
+                sent_lines += PART;
                 if is_last {
                     break;
                 }
             }
-            sent
+            sent_lines
         });
+
         mesh.wait_for_points(half / 5);
         // Packets are in flight now.
         mesh.network.blackhole(&mesh.eu.host, &sender.host);
-        is_hole.store(true, Ordering::SeqCst);
+        has_outage_started.store(true, Ordering::SeqCst);
         producer.join().unwrap()
     });
-    let begun = Instant::now();
-    assert!(sender.backlog(backlog) > 0, "the black hole came after the last line");
-    sender.produces(&points, sent..points.count());
-    dialler.wait_for_link(link, false, NOTICE_LIMIT);
-    assert!(begun.elapsed() > NOTICE_MIN, "{:?}", begun.elapsed());
 
-    neighbour.produces(&beside, beside.all());
+    let outage_start = Instant::now();
+    assert!(sender.backlog(backlog) > 0, "the black hole came after the last line");
+    sender.produces(&points, sent_lines..points.count());
+    connecting_site.wait_for_link(link, false, NOTICE_LIMIT);
+    assert!(outage_start.elapsed() > NOTICE_MIN, "{:?}", outage_start.elapsed());
+
+    unaffected_site.produces(&unaffected_points, unaffected_points.all());
     until(LIMIT, "the agents that are not affected", || {
-        let missing = mesh.sink.ledger().compare(&beside, beside.all()).missing.len();
+        let missing = mesh.sink.ledger().compare(&unaffected_points, unaffected_points.all()).missing.len();
         when(missing == 0, missing)
     });
-    let lasts = short_or_full(Duration::ZERO, Duration::from_secs(120));
-    until(LIMIT + lasts, "the end of the black hole", || {
-        assert!(dialler.link_up(link) == 0.0 && sender.backlog(backlog) > 0);
-        when(begun.elapsed() >= lasts, format!("{:?}", begun.elapsed()))
+
+    let outage_duration = short_or_full(Duration::ZERO, Duration::from_secs(120));
+    until(LIMIT + outage_duration, "the end of the black hole", || {
+        assert!(connecting_site.link_up(link) == 0.0 && sender.backlog(backlog) > 0);
+        when(outage_start.elapsed() >= outage_duration, format!("{:?}", outage_start.elapsed()))
     });
+
     mesh.network.restore();
-    dialler.wait_for_link(link, true, RECONNECT_LIMIT);
-    mesh.wait_for_points(points.count() + beside.count());
+    connecting_site.wait_for_link(link, true, RECONNECT_LIMIT);
+    mesh.wait_for_points(points.count() + unaffected_points.count());
     sender.drained(backlog);
     mesh.check(&points);
-    mesh.check(&beside);
+    mesh.check(&unaffected_points);
 }

@@ -120,19 +120,30 @@ impl IncidentMesh {
     /// Keeps sending metrics until the status of `node` shows `problem` with `remedy`, and `alert` is pending or firing
     /// for that node.
     fn tells(&self, situation: &str, node: usize, [problem, remedy, alert]: [&str; 3]) {
-        let (began, points) = (Instant::now(), Points::new("night", 10, 100));
-        let (expected, mut next_load) = ((alert.to_owned(), self.http[node].to_string()), began);
-        let said = until(LIMIT, situation, || {
-            if Instant::now() >= next_load {
-                next_load += Duration::from_secs(1);
+        let started_at = Instant::now();
+        let points = Points::new("night", 10, 100);
+        let expected_alert = (alert.to_owned(), self.http[node].to_string());
+        let mut next_send_at = started_at;
+
+        let diagnosis = until(LIMIT, situation, || {
+            if Instant::now() >= next_send_at {
+                next_send_at += Duration::from_secs(1);
                 self.send(HUB, &points);
             }
-            let (page, alerts) = (self.status(node), self.alerts());
-            let said: Vec<&str> = page.lines().skip_while(|line| !line.contains(problem)).take(2).collect();
-            let is_told = said.iter().any(|line| line.contains(remedy)) && alerts.contains(&expected);
-            if is_told { Ok(said.join("\n")) } else { Err(format!("{alerts:?}\n{page}")) }
+
+            let page = self.status(node);
+            let alerts = self.alerts();
+            let problem_lines: Vec<&str> =
+                page.lines().skip_while(|line| !line.contains(problem)).take(2).collect();
+            let has_remedy = problem_lines.iter().any(|line| line.contains(remedy));
+            if has_remedy && alerts.contains(&expected_alert) {
+                Ok(problem_lines.join("\n"))
+            } else {
+                Err(format!("{alerts:?}\n{page}"))
+            }
         });
-        println!("{situation}, after {:.0?}, {alert}:\n{said}\n", began.elapsed());
+
+        println!("{situation}, after {:.0?}, {alert}:\n{diagnosis}\n", started_at.elapsed());
     }
 
     /// The pending and firing alerts, each with its node.
@@ -140,19 +151,22 @@ impl IncidentMesh {
         let rules = self.prometheus.rules();
         let alerts = rules.iter().filter_map(|rule| rule["alerts"].as_array()).flatten();
         let text = |value: &serde_json::Value| value.as_str().unwrap_or_default().to_owned();
-        alerts.map(|it| (text(&it["labels"]["alertname"]), text(&it["labels"]["instance"]))).collect()
+        alerts
+            .map(|alert| (text(&alert["labels"]["alertname"]), text(&alert["labels"]["instance"])))
+            .collect()
     }
 }
 
 #[test]
 fn every_trouble_is_named_with_its_remedy_and_its_alert() {
     let mut mesh = IncidentMesh::start();
-    let few = Points::new("few", 10, 100);
+    let few_points = Points::new("few", 10, 100);
 
     mesh.broker_line.leave();
     mesh.carbon.freeze();
-    mesh.send(EDGE, &few);
+    mesh.send(EDGE, &few_points);
     mesh.tells("link cut", EDGE, ["link far: down", "Is the broker running on", "PacketboatLinkDown"]);
+
     let mut garbage = TcpStream::connect(mesh.deployment.node("edge").graphite()).unwrap();
     garbage.write_all(&b"no metric\n".repeat(100)).unwrap();
     mesh.tells(
@@ -160,6 +174,7 @@ fn every_trouble_is_named_with_its_remedy_and_its_alert() {
         EDGE,
         ["sending invalid lines", "dead-letters", "PacketboatLinesRefused"],
     );
+
     mesh.tells("disk nearly full", DMZ, ["spool: the disk has only", "df -h", "PacketboatDiskNearlyFull"]);
     mesh.tells("certificate", HUB, ["expires in", "replace the certificate", "PacketboatCertificateExpires"]);
     mesh.tells("Graphite frozen", CONSUMER, ["stalled for", "Carbon may be hung", "PacketboatLinkStalled"]);
@@ -173,10 +188,11 @@ fn every_trouble_is_named_with_its_remedy_and_its_alert() {
         let link = mesh.consumer.status()["links"][0].clone();
         when(link["state"] == "up" && link["in_flight_batches"] == 0, link)
     });
+
     mesh.broker_line.hold();
     mesh.dmz.signal(Signal::KILL);
     mesh.carbon_line.throttle(2000);
-    mesh.send(EDGE, &few);
+    mesh.send(EDGE, &few_points);
     mesh.tells(
         "DMZ agent dead",
         HUB,
@@ -205,6 +221,7 @@ fn every_trouble_is_named_with_its_remedy_and_its_alert() {
 
     mesh.send(EDGE, &Points::incompressible("night", 40_000));
     mesh.tells("limit dropping", EDGE, ["link far: lost", "max_size", "PacketboatLosesMetrics"]);
+
     // With two new links, neither takes over the backlog automatically.
     let renamed = "forward: [{ to: far, name: one }, { to: mq, name: two }]";
     let topology =

@@ -36,8 +36,10 @@ fn with_sites(test: impl FnOnce(&Sites<'_>) + Send) {
     let (network, [near, far]) = &Network::of(["near", "far"]);
     network.allow_all();
     far.publish();
+
     far.inside(|| {
-        let (graphites, database) = ([Sink::alone(), Sink::alone()], Database::start(Kind::Prometheus));
+        let graphites = [Sink::alone(), Sink::alone()];
+        let database = Database::start(Kind::Prometheus);
         test(&Sites { network, near, far, graphites, database, scratch: Scratch::new("networks") });
     });
 }
@@ -56,7 +58,8 @@ impl Sites<'_> {
     /// Starts the edge and the hub. The edge addresses the remote host as `host`. Each link carries the metrics that
     /// are prefixed with its name.
     fn start(&self, host: &str) -> (Packetboat, Packetboat) {
-        let ([half_close, kernel, write, _], dir) = (self.ports(), self.scratch.path().display());
+        let [half_close, kernel, write, _] = self.ports();
+        let dir = self.scratch.path().display();
         let text = format!(
             "mesh: test
 self_metrics: off
@@ -78,6 +81,7 @@ agents:
         );
         let topology = self.scratch.write("topology.yaml", &text);
         let hub = Packetboat::agent("hub", &topology, local(9614), &self.scratch);
+
         let resolver = format!("nameserver 127.0.0.1\nnameserver {}\noptions timeout:6\n", self.far.ip());
         // `ip netns exec` runs the program in its own mount namespace.
         let mount = format!(
@@ -86,10 +90,11 @@ agents:
         );
         let wrapper = [&self.near.wrapper()[..], &["sh", "-c", &mount, "sh"]].concat();
         let mut edge = Packetboat::start(&["agent", "edge"], &topology, local(9613), &self.scratch, &wrapper);
+
         self.near.inside(|| edge.ready());
         until(LIMIT, "links that are up", || {
-            let up = self.metric(&edge, "packetboat_link_up");
-            when(up == 4.0, up)
+            let links_up = self.metric(&edge, "packetboat_link_up");
+            when(links_up == 4.0, links_up)
         });
         (edge, hub)
     }
@@ -103,9 +108,12 @@ agents:
     }
 
     /// Sends some metrics over each link, and waits for their receipts.
-    fn deliver(&self, edge: &Packetboat, theme: &str) {
-        let points = LINKS.map(|link| Points::new(&format!("{link}.{theme}"), 100, 100));
-        points.iter().for_each(|points| self.produce(points));
+    fn deliver(&self, edge: &Packetboat, phase: &str) {
+        let points = LINKS.map(|link| Points::new(&format!("{link}.{phase}"), 100, 100));
+        for link_points in &points {
+            self.produce(link_points);
+        }
+
         until(LIMIT, &format!("the receipts of {LINKS:?}"), || {
             let backlogs = self.near.inside(|| LINKS.map(|link| edge.backlog(link)));
             when(backlogs == [0; 4], format!("backlogs of {backlogs:?}"))
@@ -131,15 +139,18 @@ fn links_outlive_their_nameservers_and_follow_a_name_that_moves() {
         let (edge, _hub) = sites.start("far.test");
         drop(dead_nameserver);
 
-        let moved = sites.far.add_address();
-        sites.scratch.write("hosts", &format!("{moved} far.test\n"));
+        let new_address = sites.far.add_address();
+        sites.scratch.write("hosts", &format!("{new_address} far.test\n"));
         nameserver.signal(Signal::HUP);
         until(LIMIT, "connections to the new address", || {
             sites.deliver(&edge, "moved");
-            let open =
+
+            let output =
                 sites.near.inside(|| Command::new("ss").args(["-tn", "state", "established"]).output());
-            let open = String::from_utf8(open.unwrap().stdout).unwrap();
-            when(sites.ports().iter().all(|port| open.contains(&format!("{moved}:{port}"))), open)
+            let connections = String::from_utf8(output.unwrap().stdout).unwrap();
+            let have_all_moved =
+                sites.ports().iter().all(|port| connections.contains(&format!("{new_address}:{port}")));
+            when(have_all_moved, connections)
         });
 
         nameserver.signal(Signal::STOP);
@@ -151,6 +162,7 @@ fn links_outlive_their_nameservers_and_follow_a_name_that_moves() {
 fn links_notice_that_their_path_has_vanished() {
     with_sites(|sites| {
         let (edge, _hub) = sites.start(&sites.far.ip().to_string());
+
         sites.near.renumber();
         sites.deliver(&edge, "renumbered");
     });
@@ -162,12 +174,14 @@ fn a_narrow_path_carries_each_line_once() {
     with_sites(|sites| {
         sites.far.limit_window();
         let (edge, _hub) = sites.start(&sites.far.ip().to_string());
+
         let loads =
             [("half-close", 3000, 56), ("half-close", 4000, 600), ("write", 2000, 200), ("hub", 600, 60)];
         for (link, bytes_per_second, lines) in loads.into_iter().take(short_or_full(1, loads.len())) {
             sites.network.narrow(sites.far, bytes_per_second);
             let points = Points::bulky(&format!("{link}.of{lines}"), lines, lines);
             sites.produce(&points);
+
             until(3 * LIMIT, &format!("the receipts of {link}"), || {
                 assert_eq!(sites.metric(&edge, "packetboat_link_up"), 4.0);
                 assert_eq!(sites.graphites[0].ledger().compare(&points, points.all()).duplicates, 0);
@@ -175,6 +189,7 @@ fn a_narrow_path_carries_each_line_once() {
                 when(backlog == 0, backlog)
             });
         }
+
         assert_eq!(sites.graphites[0].ledger().distinct(), short_or_full(56, 656));
     });
 }
@@ -183,7 +198,8 @@ fn a_narrow_path_carries_each_line_once() {
 #[test]
 fn a_narrow_path_carries_collected_metrics_in_one_session() {
     with_sites(|Sites { network, near, far, scratch, .. }| {
-        let (host, dir) = (far.ip(), scratch.path().display());
+        let host = far.ip();
+        let dir = scratch.path().display();
         let text = format!(
             "mesh: test
 self_metrics: off
@@ -198,11 +214,14 @@ agents:
         );
         let topology = scratch.write("topology.yaml", &text);
         let dmz = Packetboat::agent("dmz", &topology, local(9614), scratch);
+
         let points = Points::bulky("collected", 1000, short_or_full(5, 700));
         plaintext(local(2003), &points, points.all()).unwrap();
+
         near.limit_window();
         network.narrow(near, 2000);
         let hub = Packetboat::start(&["agent", "hub"], &topology, local(9613), scratch, &near.wrapper());
+
         until(4 * LIMIT, "an empty backlog", || {
             let backlog = dmz.backlog("subscribers:/queue/graphite");
             when(backlog == 0, backlog)

@@ -1,8 +1,8 @@
 //! Tests the life cycle of the Debian package: verify its units with systemd, run the agent as the unit's user with the
 //! shipped topology until it is ready, upgrade the package, and purge it completely.
 //!
-//! See `place` for where the package is installed. It contains the binary built with this test, in any profile, because
-//! the test covers only the packaging.
+//! See `installation` for where the package is installed. It contains the binary built with this test, in any profile,
+//! because the test covers only the packaging.
 
 mod installation;
 
@@ -28,14 +28,15 @@ const READY_WITHIN: Duration = Duration::from_secs(30);
 async fn the_package_installs_runs_as_its_user_and_purges() -> Result<()> {
     let scratch = tempfile::tempdir()?;
     let package = installation::build(scratch.path())?;
-    let place = Place::new(&package)?;
+    let installation = Place::new(&package)?;
 
     for unit in UNITS {
-        judge(&place.path(unit))?;
+        judge(&installation.path(unit))?;
     }
-    check_topology(&place)?;
-    run_until_ready(&place).await?;
-    if let Place::Installed(installed) = place {
+    check_topology(&installation)?;
+    run_until_ready(&installation).await?;
+
+    if let Place::Installed(installed) = installation {
         let owner = output(Command::new("stat").args(["-c", "%U:%G %a", "/var/lib/packetboat"]))?;
         ensure!(
             owner == "root:root 755",
@@ -50,10 +51,10 @@ async fn the_package_installs_runs_as_its_user_and_purges() -> Result<()> {
 /// Checks that the unit is valid and hardened, and that its command exists.
 fn judge(unit: &Path) -> Result<()> {
     let verify = Command::new("systemd-analyze").args(["verify", "--man=no"]).arg(unit).output()?;
-    let said = String::from_utf8_lossy(&verify.stderr);
+    let stderr = String::from_utf8_lossy(&verify.stderr);
     // systemd-analyze also reports problems of other units in this system.
-    let fine = verify.status.success() && !said.contains("packetboat");
-    ensure!(fine, "systemd-analyze verify {}: {said}", unit.display());
+    let is_valid = verify.status.success() && !stderr.contains("packetboat");
+    ensure!(is_valid, "systemd-analyze verify {}: {stderr}", unit.display());
 
     let mut security = Command::new("systemd-analyze");
     security.args(["security", "--offline=true", "--no-pager"]);
@@ -62,19 +63,23 @@ fn judge(unit: &Path) -> Result<()> {
 }
 
 /// Validates the shipped topology, both unchanged and with all examples enabled.
-fn check_topology(place: &Place) -> Result<()> {
-    let shipped = place.text(TOPOLOGY)?;
-    let examples: String = shipped.lines().map(|line| uncommented(line) + "\n").collect();
+fn check_topology(installation: &Place) -> Result<()> {
+    let shipped_topology = installation.text(TOPOLOGY)?;
+    let examples: String = shipped_topology.lines().map(|line| uncommented(line) + "\n").collect();
     ensure!(examples.contains("\nconsumers:"), "the examples have no consumer");
-    let schema =
-        shipped.lines().next().and_then(|first| first.strip_prefix("# yaml-language-server: $schema="));
-    let schema = place.path(schema.context("the first line names no schema")?);
+
+    let schema = shipped_topology
+        .lines()
+        .next()
+        .and_then(|first| first.strip_prefix("# yaml-language-server: $schema="));
+    let schema = installation.path(schema.context("the first line names no schema")?);
     ensure!(schema.is_file(), "the package has no {}", schema.display());
+
     let dir = tempfile::tempdir()?;
     let with_examples = dir.path().join("examples.yaml");
     fs::write(&with_examples, examples)?;
-    for file in [place.path(TOPOLOGY), with_examples] {
-        let packetboat = place.path("/usr/bin/packetboat");
+    for file in [installation.path(TOPOLOGY), with_examples] {
+        let packetboat = installation.path("/usr/bin/packetboat");
         output(Command::new(packetboat).args(["topology", "check"]).arg(file))?;
     }
     Ok(())
@@ -91,27 +96,28 @@ fn uncommented(line: &str) -> String {
 
 /// Runs the unit's command as the unit's user, unless systemd has already started it. Checks that the agent becomes
 /// ready, reports its link as down, and shuts down cleanly.
-async fn run_until_ready(place: &Place) -> Result<()> {
-    let topology = place.text(TOPOLOGY)?;
+async fn run_until_ready(installation: &Place) -> Result<()> {
+    let topology = installation.text(TOPOLOGY)?;
     let line = topology.lines().find_map(|line| line.trim().strip_prefix("http: "));
     let http =
         line.and_then(|rest| rest.split_whitespace().next()).context("no http in the shipped topology")?;
-    let mut agent = if place.started_by_systemd() { None } else { Some(start(place)?) };
+    let mut agent = if installation.started_by_systemd() { None } else { Some(start(installation)?) };
 
-    let verdict = ready_and_down(http, agent.as_mut()).await;
+    let check_result = ready_and_down(http, agent.as_mut()).await;
     // Always stop the agent, because a user with a running process cannot be purged.
-    let ended = match agent {
+    let stop_result = match agent {
         Some(agent) => end(agent).await,
         None => Ok(()),
     };
-    verdict.and(ended)
+    check_result.and(stop_result)
 }
 
 async fn ready_and_down(http: &str, agent: Option<&mut Child>) -> Result<()> {
     timeout(READY_WITHIN, ready(http, agent)).await.context("not ready in time")??;
+
     let metrics = get(http, "/metrics")?;
-    let down = metrics.lines().any(|line| line == r#"packetboat_link_up{to="eu"} 0"#);
-    ensure!(down, "the link is not down before it is configured: {metrics}");
+    let is_down = metrics.lines().any(|line| line == r#"packetboat_link_up{to="eu"} 0"#);
+    ensure!(is_down, "the link is not down before it is configured: {metrics}");
     Ok(())
 }
 
@@ -119,6 +125,7 @@ async fn ready_and_down(http: &str, agent: Option<&mut Child>) -> Result<()> {
 async fn end(mut agent: Child) -> Result<()> {
     let pid = agent.id().context("the agent has ended")?;
     output(Command::new("sh").args(["-c", &format!("kill -TERM {pid}")]))?;
+
     let status = timeout(READY_WITHIN, agent.wait()).await.context("SIGTERM did not end it")??;
     ensure!(status.success(), "{status} after SIGTERM");
     Ok(())
@@ -140,28 +147,33 @@ async fn ready(http: &str, mut agent: Option<&mut Child>) -> Result<()> {
 
 /// Starts the `ExecStart` of the agent's unit for `edge`. If the package is installed, the command runs as the unit's
 /// user, with the state directory that systemd would create.
-fn start(place: &Place) -> Result<Child> {
-    let unit = place.text(UNITS[0])?;
+fn start(installation: &Place) -> Result<Child> {
+    let unit = installation.text(UNITS[0])?;
     let setting = |key: &str| {
         let value = unit.lines().find_map(|line| line.strip_prefix(key)?.strip_prefix('='));
         value.map(|value| value.replace("%i", "edge")).with_context(|| format!("the unit has no {key}"))
     };
-    let (user, group) = (setting("User")?, setting("Group")?);
-    let state = place.path("/var/lib").join(setting("StateDirectory")?);
-    let mut command = match place {
+    let user = setting("User")?;
+    let group = setting("Group")?;
+    let state_dir = installation.path("/var/lib").join(setting("StateDirectory")?);
+
+    let mut command = match installation {
         Place::Installed(_) => {
             let mode = setting("StateDirectoryMode")?;
-            output(Command::new("install").args(["-d", "-o", &user, "-g", &group, "-m", &mode]).arg(state))?;
+            output(
+                Command::new("install").args(["-d", "-o", &user, "-g", &group, "-m", &mode]).arg(state_dir),
+            )?;
             format!(
                 "setpriv --reuid={user} --regid={group} --init-groups --no-new-privs --bounding-set=-all "
             )
         }
         Place::Unpacked { .. } => {
-            fs::create_dir_all(state)?;
+            fs::create_dir_all(state_dir)?;
             String::new()
         }
     };
     command += &setting("ExecStart")?;
+
     let mut words = command.split_whitespace();
     let mut start = tokio::process::Command::new(words.next().context("ExecStart is empty")?);
     Ok(start.args(words).stdin(Stdio::null()).kill_on_drop(true).spawn()?)
@@ -169,19 +181,22 @@ fn start(place: &Place) -> Result<Child> {
 
 /// A newer package with another `topology.yaml` leaves the operator's file in place.
 fn upgrade_keeps_the_topology(package: &Path, scratch: &Path) -> Result<()> {
-    let (tree, newer) = (scratch.join("tree"), scratch.join("newer.deb"));
+    let tree = scratch.join("tree");
+    let newer_package = scratch.join("newer.deb");
     output(Command::new("dpkg-deb").arg("-R").arg(package).arg(&tree))?;
     edit(&tree.join("etc/packetboat/topology.yaml"), |text| text + "# shipped later\n")?;
     edit(&tree.join("DEBIAN/control"), |text| text.replacen("\nVersion: ", "\nVersion: 9+", 1))?;
-    output(Command::new("dpkg-deb").args(["-Znone", "-b"]).arg(&tree).arg(&newer))?;
+    output(Command::new("dpkg-deb").args(["-Znone", "-b"]).arg(&tree).arg(&newer_package))?;
 
     edit(Path::new(TOPOLOGY), |text| text + "# the operator's\n")?;
-    let before = fs::read_to_string(TOPOLOGY)?;
+    let edited_topology = fs::read_to_string(TOPOLOGY)?;
+
     // This matches the default choice at apt's prompt, which keeps the file.
-    output(Command::new("dpkg").args(["--force-confdef", "-i"]).arg(&newer))?;
+    output(Command::new("dpkg").args(["--force-confdef", "-i"]).arg(&newer_package))?;
+
     let version = output(Command::new("dpkg-query").args(["-W", "-f=${Version}", "packetboat"]))?;
     ensure!(version.starts_with("9+"), "the newer package is not installed, but {version}");
-    ensure!(fs::read_to_string(TOPOLOGY)? == before, "the upgrade changed the operator's topology");
+    ensure!(fs::read_to_string(TOPOLOGY)? == edited_topology, "the upgrade changed the operator's topology");
     Ok(())
 }
 
@@ -193,6 +208,6 @@ fn edit(file: &Path, change: impl FnOnce(String) -> String) -> Result<()> {
 /// Returns the body of a 200 response.
 fn get(host: &str, path: &str) -> Result<String> {
     let call = ureq::get(format!("http://{host}{path}"));
-    let limited = call.config().timeout_global(Some(Duration::from_secs(5))).build();
-    Ok(limited.call()?.body_mut().read_to_string()?)
+    let request = call.config().timeout_global(Some(Duration::from_secs(5))).build();
+    Ok(request.call()?.body_mut().read_to_string()?)
 }

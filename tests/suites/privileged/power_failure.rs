@@ -40,7 +40,9 @@ fn no_receipted_line_is_missing_after_power_cuts() {
     let mut random = seeded();
     for file_system in FILE_SYSTEMS.repeat(short_or_full(1, 30)) {
         let mut site = Site::on(file_system);
-        (0..CUTS_OF_A_DISK).for_each(|round| cut_under_load(&mut site, round, &mut random));
+        for round in 0..CUTS_OF_A_DISK {
+            cut_under_load(&mut site, round, &mut random);
+        }
         site.check();
     }
 }
@@ -53,15 +55,17 @@ fn cut_under_load(site: &mut Site, round: usize, random: &mut Rng) {
     } else {
         site.next_hop.link.restore();
     }
+
     // Some power cuts happen during startup, which creates the spool or recovers its log. The rest happen under load.
-    let meets_start = round.is_multiple_of(5);
-    if meets_start {
+    let cuts_during_startup = round.is_multiple_of(5);
+    if cuts_during_startup {
         site.disk.image.cut_power_after(random.u64(..20), forget, random.u64(..));
     }
     let mut agent = site.start();
-    if !meets_start {
+    if !cuts_during_startup {
         site.disk.image.cut_power_after(random.u64(..60), forget, random.u64(..));
     }
+
     site.send(LINES_OF_A_LOG / 2);
     // The load may have ended before that flush.
     site.disk.image.cut_power(forget, random.u64(..));
@@ -79,6 +83,7 @@ fn no_receipted_line_is_missing_after_power_cuts_while_packing() {
         // Use few series, so that a block of this small spool holds several samples for each long name.
         site.points = Points::bulky("power", 100, site.points.count());
         site.next_hop.link.cut();
+
         for (round, forget) in FORGETS.into_iter().enumerate() {
             let mut agent = site.start();
             assert!(site.send(3 * LINES_OF_A_LOG));
@@ -86,13 +91,13 @@ fn no_receipted_line_is_missing_after_power_cuts_while_packing() {
                 until(LIMIT, "a packed backlog", || {
                     let spool = &agent.status()["spool"];
                     let bytes = |amount: &serde_json::Value| amount["bytes"].as_i64().unwrap();
-                    when(
-                        bytes(&spool["links"][0]["backlog"]) < bytes(&spool["accepted"]) / 4 * 3,
-                        spool.clone(),
-                    )
+                    let backlog_bytes = bytes(&spool["links"][0]["backlog"]);
+                    let accepted_bytes = bytes(&spool["accepted"]);
+                    when(backlog_bytes < accepted_bytes / 4 * 3, spool.clone())
                 });
                 site.next_hop.link.restore();
             }
+
             site.disk.image.cut_power_after(random.u64(1..6), forget, random.u64(..));
             until(LIMIT, "the power cut", || when(!site.disk.image.has_power(), "power"));
             agent.kill();
@@ -162,15 +167,18 @@ fn after_failed_writes(endings: &[Ending], fail: impl Fn(&mut Site) -> Option<Co
             let mut site = Site::on(file_system);
             site.next_hop.link.cut();
             let reader = fail(&mut site);
+
             site.disk.image.restore();
             let mut agent = site.start();
             assert!(site.send(random.usize(100..300)));
+
             if let Ending::PowerCut = ending {
                 site.disk.image.cut_power(random.choice(FORGETS).unwrap(), random.u64(..));
             }
             agent.kill();
             drop(reader);
             site.disk.mount_again();
+
             site.check();
         }
     }
@@ -181,6 +189,7 @@ fn fail_the_log(site: &mut Site) {
     assert!(site.send(200));
     site.disk.image.fail(Failing::Batches, u64::MAX);
     send_until_the_agent_ends(site, agent);
+
     // systemd restarts the agent while the disk is still failing.
     let mut agent = site.launch();
     until(LIMIT, "the end of the start", || {
@@ -194,6 +203,7 @@ fn fail_a_checkpoint(site: &mut Site) -> (Packetboat, Connection) {
     assert!(site.send(200));
     let reader = site.reader();
     assert!(site.send(2 * LINES_OF_A_LOG));
+
     site.disk.image.fail(Failing::DatabasePages, 1);
     reader.execute_batch("COMMIT").unwrap();
     (agent, reader)
@@ -215,12 +225,16 @@ fn a_power_cut_loses_a_file_without_an_fsync() {
         let disk = FaultyDisk::with(file_system);
         let write = |name| {
             let mut file = File::create(disk.path().join(name))?;
-            file.write_all(b"some text").and_then(|()| spool::fsync(&file))
+            file.write_all(b"some text")?;
+            spool::fsync(&file)
         };
-        write("synced").and_then(|()| spool::fsync(&File::open(disk.path())?)).unwrap();
+        write("synced").unwrap();
+        spool::fsync(&File::open(disk.path()).unwrap()).unwrap();
+
         disk.image.cut_power_after(0, Forget::All, 0);
         assert!(write("unsynced").is_err(), "{file_system:?}");
         disk.mount_again();
+
         let read = |name| fs::read_to_string(disk.path().join(name)).unwrap_or_default();
         assert_eq!([read("synced"), read("unsynced")], ["some text", ""], "{file_system:?}");
     }
@@ -231,17 +245,23 @@ fn a_power_cut_forgets_none_half_or_all_of_the_unflushed_blocks() {
     const BLOCK_BYTES: usize = 4096;
     let image = Image::of_zeros();
     let file = File::options().read(true).write(true).open(image.path()).unwrap();
+
     for (forget, expected) in FORGETS.into_iter().zip([0..=0, 30..=70, 100..=100]) {
         let mut blocks = vec![b'o'; 100 * BLOCK_BYTES];
         image.cut_power_after(1, forget, 7);
-        file.write_all_at(&blocks, 0).and_then(|()| spool::fsync(&file)).unwrap();
+        file.write_all_at(&blocks, 0).unwrap();
+        spool::fsync(&file).unwrap();
+
         blocks.fill(b'n');
         file.write_all_at(&blocks, 0).unwrap();
-        assert!(image.has_power() && spool::fsync(&file).is_err() && !image.has_power());
+        assert!(image.has_power());
+        assert!(spool::fsync(&file).is_err());
+        assert!(!image.has_power());
+
         image.restore();
         file.read_exact_at(&mut blocks, 0).unwrap();
-        let old = blocks.chunks(BLOCK_BYTES).filter(|block| block[0] == b'o').count();
-        assert!(expected.contains(&old), "{forget:?}: {old}");
+        let old_blocks = blocks.chunks(BLOCK_BYTES).filter(|block| block[0] == b'o').count();
+        assert!(expected.contains(&old_blocks), "{forget:?}: {old_blocks}");
     }
 }
 
@@ -278,7 +298,8 @@ struct Site {
 impl Site {
     fn on(file_system: FileSystem) -> Self {
         println!("{file_system:?}");
-        let (disk, fixture) = (FaultyDisk::with(file_system), AgentFixture::new("power-cut"));
+        let disk = FaultyDisk::with(file_system);
+        let fixture = AgentFixture::new("power-cut");
         let points = Points::bulky("power", 500, CUTS_OF_A_DISK * LINES_OF_A_LOG);
         Self {
             disk,
@@ -299,9 +320,10 @@ impl Site {
     fn launch(&self) -> Packetboat {
         let spool = format!("dir: {}, {SPOOL}", self.spool().display());
         let topology = self.fixture.topology_with(&spool, &format!("name: {LINK}, to: next"));
-        let next =
+        let brokers =
             format!("brokers: {{ next: {{ urls: [\"stomp://{}\"] }} }}\n", self.next_hop.link.address());
-        fs::write(&topology, fs::read_to_string(&topology).unwrap() + &next).unwrap();
+        fs::write(&topology, fs::read_to_string(&topology).unwrap() + &brokers).unwrap();
+
         self.fixture.start(&topology, &[])
     }
 
@@ -314,8 +336,9 @@ impl Site {
                 return Ok(());
             }
             assert!(is_running, "the agent does not start");
-            let answer = agent.get("/readyz");
-            when(matches!(answer, Ok((200, _))), format!("{answer:?}"))
+
+            let response = agent.get("/readyz");
+            when(matches!(response, Ok((200, _))), format!("{response:?}"))
         });
         agent
     }
@@ -331,11 +354,13 @@ impl Site {
     /// Sends new lines until the session breaks. Returns whether all have a receipt.
     fn send(&mut self, lines: usize) -> bool {
         let load = StompLoad { destination: QUEUE.to_owned(), lines_per_send: 20, window: 3 };
-        let (session, numbers) = (Stomp::connect(self.fixture.stomp(), &[]), self.sent..self.sent + lines);
-        let taken = load.run(session, &self.points, numbers, &AtomicUsize::new(0));
-        let receipted = taken.numbers().count();
+        let session = Stomp::connect(self.fixture.stomp(), &[]);
+        let numbers = self.sent..self.sent + lines;
+        let receipts = load.run(session, &self.points, numbers, &AtomicUsize::new(0));
+
+        let receipted = receipts.numbers().count();
         self.sent += lines.min(receipted + load.window * load.lines_per_send);
-        self.receipted.extend(taken.numbers());
+        self.receipted.extend(receipts.numbers());
         receipted == lines
     }
 
@@ -344,6 +369,7 @@ impl Site {
         self.next_hop.link.restore();
         let mut agent = self.start();
         self.fixture.drained(&agent);
+
         let ledger = self.next_hop.fixture.sink.ledger();
         let comparison = until(LIMIT, "every receipted line", || {
             let has_sent_all = self.next_hop.agent.backlog(LINK) == 0;
@@ -356,6 +382,7 @@ impl Site {
             );
             when(lost == 0, lost).map(|()| comparison)
         });
+
         println!("{} receipted lines arrived", self.receipted.len());
         assert!(!self.has_ignored_error, "no receipt follows an I/O error");
         assert!(!self.receipted.is_empty());
@@ -363,11 +390,12 @@ impl Site {
 
         assert!(agent.terminate(LIMIT).success());
         assert!(!agent.log().contains(".corrupt-"), "{}", agent.log());
-        for (words, sound) in
-            [(&["spool", "verify"][..], "no errors"), (&["outages"], "Packetboat dropped no metrics")]
-        {
-            let output = command(&[words, &["--dir", self.spool().to_str().unwrap()]].concat());
-            assert!(String::from_utf8_lossy(&output.stdout).contains(sound), "{output:?}");
+
+        let checks =
+            [(&["spool", "verify"][..], "no errors"), (&["outages"], "Packetboat dropped no metrics")];
+        for (args, expected_text) in checks {
+            let output = command(&[args, &["--dir", self.spool().to_str().unwrap()]].concat());
+            assert!(String::from_utf8_lossy(&output.stdout).contains(expected_text), "{output:?}");
         }
     }
 }

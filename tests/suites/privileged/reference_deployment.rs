@@ -54,12 +54,13 @@ fn shows(deployment: &ReferenceHosts<'_>, words: &[&str]) {
 
 fn becomes_healthy(deployment: &ReferenceHosts<'_>) {
     eventually("a healthy deployment", || {
-        let (check, alerts) = (deployment.check(), deployment.alerts());
-        let current = deployment.query("packetboat_complete_until_timestamp_seconds > time() - 60").len();
-        when(
-            check.starts_with("PACKETBOAT OK") && alerts.is_empty() && current == 6,
-            format!("{check} {alerts:?}"),
-        )
+        let check = deployment.check();
+        let alerts = deployment.alerts();
+        let recent_watermarks =
+            deployment.query("packetboat_complete_until_timestamp_seconds > time() - 60").len();
+
+        let is_healthy = check.starts_with("PACKETBOAT OK") && alerts.is_empty() && recent_watermarks == 6;
+        when(is_healthy, format!("{check} {alerts:?}"))
     });
 }
 
@@ -71,35 +72,50 @@ fn rehearse(deployment: &mut ReferenceHosts<'_>, faults: &[(Fault, &str, &str)])
             Fault::Cut(host, others) => deployment.cut(host, others),
             Fault::Kill(host) => drop(deployment.running.remove(host)),
         }
-        let alive = Vec::from_iter(AGENTS.into_iter().filter(|agent| deployment.running.contains_key(agent)));
-        alive.iter().for_each(|agent| deployment.send(agent, &format!("{agent}.fault{number}")));
-        let (began, mut last_seen) = (Instant::now(), None);
+
+        let running_agents: Vec<_> =
+            AGENTS.into_iter().filter(|agent| deployment.running.contains_key(agent)).collect();
+        for agent in &running_agents {
+            deployment.send(agent, &format!("{agent}.fault{number}"));
+        }
+
+        let started_at = Instant::now();
+        let mut last_state = None;
         eventually(&format!("{fault:?}"), || {
-            let (check, alerts) = (deployment.check(), deployment.alerts());
-            let seen = (check.split([':', '|']).take(2).collect::<String>(), alerts.clone());
-            if last_seen.replace(seen.clone()) != Some(seen) {
-                let (seconds, line) = (began.elapsed().as_secs(), check.lines().next().unwrap());
+            let check = deployment.check();
+            let alerts = deployment.alerts();
+
+            // The timeline lists only changes.
+            let headline: String = check.split([':', '|']).take(2).collect();
+            let state = Some((headline, alerts.clone()));
+            if state != last_state {
+                let seconds = started_at.elapsed().as_secs();
+                let line = check.lines().next().unwrap();
                 eprintln!("{fault:?} after {seconds} s: {line} {alerts:?}");
+                last_state = state;
             }
-            when(
-                check.starts_with("PACKETBOAT CRITICAL") && check.contains(words) && alerts.contains(alert),
-                check,
-            )
+
+            let is_reported = check.starts_with("PACKETBOAT CRITICAL") && check.contains(words);
+            when(is_reported && alerts.contains(alert), check)
         });
+
         if let Some(site) = words.strip_prefix("site ").and_then(|rest| rest.strip_suffix(": stalled")) {
             assert_eq!(deployment.level_on_page(site), "critical");
             assert!(deployment.check().contains("waiting=U"));
             assert_eq!(
-                ["Sites stalled", "Links down", "Backlog"].map(|it| deployment.panel(it)),
+                ["Sites stalled", "Links down", "Backlog"].map(|title| deployment.panel(title)),
                 [Some(1.0), None, None]
             );
         }
+
         match fault {
             Fault::Cut(..) => deployment.restore_links(),
             Fault::Kill(host) => deployment.start(host),
         }
         becomes_healthy(deployment);
-        alive.iter().for_each(|agent| deployment.wait_for_metric(&format!("{agent}.fault{number}")));
+        for agent in &running_agents {
+            deployment.wait_for_metric(&format!("{agent}.fault{number}"));
+        }
     }
 }
 
@@ -107,11 +123,15 @@ fn rehearse(deployment: &mut ReferenceHosts<'_>, faults: &[(Fault, &str, &str)])
 fn every_cut_link_shows_in_the_eu() {
     let scratch = Scratch::new("reference-links");
     let mut deployment = ReferenceHosts::install(&scratch);
-    NODES.into_iter().for_each(|node| deployment.start(node));
+    for node in NODES {
+        deployment.start(node);
+    }
+
     becomes_healthy(&deployment);
     deployment.on("consumer-1").shows(&deployment.script("5. Start the nodes", 1), "4 of 5 nodes responding");
-    assert_eq!(["Sites stalled", "Links down"].map(|it| deployment.panel(it)), [Some(0.0); 2]);
+    assert_eq!(["Sites stalled", "Links down"].map(|title| deployment.panel(title)), [Some(0.0); 2]);
     assert!(deployment.panel("Backlog").is_some(), "the DMZ agent reports its backlog through the broker");
+
     rehearse(&mut deployment, &LINK_FAULTS[..short_or_full(1, LINK_FAULTS.len())]);
 }
 
@@ -119,10 +139,16 @@ fn every_cut_link_shows_in_the_eu() {
 fn every_dead_process_shows_in_the_eu() {
     let scratch = Scratch::new("reference-processes");
     let mut deployment = ReferenceHosts::install(&scratch);
-    NODES.into_iter().filter(|node| *node != "dmz").for_each(|node| deployment.start(node));
+    for node in NODES {
+        if node != "dmz" {
+            deployment.start(node);
+        }
+    }
+
     assert!(!deployment.check().starts_with("PACKETBOAT OK"), "nobody has seen the DMZ agent");
     shows(&deployment, &["CRITICAL", "site dmz: stalled"]);
     eventually("the alert", || when(deployment.alerts().contains("DataLate dmz"), deployment.check()));
+
     deployment.start("dmz");
     rehearse(&mut deployment, short_or_full(&[][..], &PROCESS_FAULTS[..]));
     becomes_healthy(&deployment);
@@ -143,37 +169,48 @@ fn reloads_restarts_and_older_nodes_raise_nothing() {
     let released = programs::released("7ddb9be");
     let scratch = Scratch::new("reference-healthy");
     let mut deployment = ReferenceHosts::install(&scratch);
+
     // Release 0.2.0 does not know this key.
     for node in NODES {
         deployment.on(node).run("sed -i '/acks:/d' /etc/packetboat/topology.yaml");
     }
-    ["sa", "consumer-2"].into_iter().for_each(|node| deployment.downgrade(node, &released));
-    NODES.into_iter().for_each(|node| deployment.start(node));
+    for node in ["sa", "consumer-2"] {
+        deployment.downgrade(node, &released);
+    }
+    for node in NODES {
+        deployment.start(node);
+    }
     becomes_healthy(&deployment);
-    let (steps, step) = short_or_full((5, Duration::from_secs(10)), (20, Duration::from_secs(180)));
-    for node in NODES.into_iter().cycle().take(steps) {
-        NODES.iter().for_each(|node| deployment.running.get_mut(node).unwrap().signal(Signal::HUP));
+
+    let (restarts, restart_interval) =
+        short_or_full((5, Duration::from_secs(10)), (20, Duration::from_secs(180)));
+    for node in NODES.into_iter().cycle().take(restarts) {
+        for name in NODES {
+            deployment.running.get_mut(name).unwrap().signal(Signal::HUP);
+        }
         assert!(deployment.running.remove(node).unwrap().terminate(LIMIT).success());
         deployment.start(node);
-        let restarted = Instant::now();
+
+        let restarted_at = Instant::now();
         eventually("the next restart", || {
-            let (check, alerts) = (deployment.check(), deployment.alerts());
+            let check = deployment.check();
+            let alerts = deployment.alerts();
             assert!(
                 check.starts_with("PACKETBOAT OK") && alerts.is_empty(),
                 "after {node}: {check} {alerts:?}"
             );
-            when(restarted.elapsed() >= step, check)
+            when(restarted_at.elapsed() >= restart_interval, check)
         });
     }
 
     // The broker gets a certificate that expires tomorrow.
     let certificates =
         deployment.script("3. Create certificates and passcodes", 0).replace("-days 365 ", "-days 1 ");
-    deployment
-        .on("mq")
-        .run(&(certificates.replace("$new -days 3650", ": ") + "cp mq.pem mq.key /etc/rabbitmq/"));
+    let script = certificates.replace("$new -days 3650", ": ") + "cp mq.pem mq.key /etc/rabbitmq/";
+    deployment.on("mq").run(&script);
     deployment.running.remove("mq");
     deployment.start("mq");
+
     shows(&deployment, &["WARNING", "certificate of mq.example.net:61614: expires in"]);
     let alert = "ALERTS{alertname='PacketboatNextHopCertificateExpires'}";
     eventually(alert, || when(!deployment.query(alert).is_empty(), deployment.check()));

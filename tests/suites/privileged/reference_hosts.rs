@@ -40,32 +40,38 @@ impl<'a> ReferenceHosts<'a> {
         let (network, hosts) = Network::of(HOSTS);
         open_the_firewalls(&page.section("2. Open the firewalls"), &network, &HOSTS, &hosts);
         let sites = Site::install_all(HOSTS, &hosts, scratch);
+
         scratch.write("topology.yaml", &page.block("yaml"));
         let console = page.block("console");
-        let (typed, answer) = console.strip_prefix("$ ").unwrap().split_once('\n').unwrap();
-        assert_eq!(sites[0].run(&format!("{typed} 2>&1")), answer);
+        let (command_line, documented_output) = console.strip_prefix("$ ").unwrap().split_once('\n').unwrap();
+        assert_eq!(sites[0].run(&format!("{command_line} 2>&1")), documented_output);
+
         let whisper = Whisper::at(scratch.path().join("graphite/lib/graphite/whisper"));
-        let mut all =
+        let mut deployment =
             Self { running: BTreeMap::new(), helpers: Vec::new(), sites, hosts, network, page, whisper };
-        all.on("us").run(&all.script("3. Create certificates and passcodes", 0));
-        all.install_broker();
-        all.install_graphite();
+        deployment.on("us").run(&deployment.script("3. Create certificates and passcodes", 0));
+        deployment.install_broker();
+        deployment.install_graphite();
         for name in NODES {
-            all.on(name)
-                .run(&all.script("5. Start the nodes", 0).replace("node=us", &format!("node={name}")));
+            deployment
+                .on(name)
+                .run(&deployment.script("5. Start the nodes", 0).replace("node=us", &format!("node={name}")));
         }
-        let traffic = AGENTS.map(|name| all.on(name).start("traffic", &TRAFFIC.replace("NAME", name)));
-        all.helpers.extend(traffic);
-        all
+
+        let traffic = AGENTS.map(|name| deployment.on(name).start("traffic", &TRAFFIC.replace("NAME", name)));
+        deployment.helpers.extend(traffic);
+        deployment
     }
 
     fn install_broker(&mut self) {
         self.on("mq").run(
             "install -d -o rabbitmq /var/lib/rabbitmq; mount --bind /var/lib/rabbitmq /var/log/rabbitmq",
         );
+
         // RabbitMQ would start an epmd that outlives the test.
         self.helpers.push(self.on("mq").start("epmd", "epmd"));
         self.on("mq").shows("epmd -names", "up and running");
+
         self.on("mq").run(&self.script("4. Set up RabbitMQ", 0));
         self.start("mq");
         self.on("mq").run(&self.script("4. Set up RabbitMQ", 1));
@@ -78,8 +84,10 @@ impl<'a> ReferenceHosts<'a> {
             let key = setting.split(' ').next().unwrap();
             self.on("graphite").run(&format!("sed -i 's|^{key} .*|{setting}|' /etc/carbon/carbon.conf"));
         }
+
         self.on("graphite").run("mkdir -p /var/lib/graphite/whisper");
         self.start("graphite");
+
         self.on("graphite").run(&self.script("6. Add the alerts", 0));
         // Debian's configuration has this interval.
         self.helpers.push(start_prometheus(
@@ -124,14 +132,15 @@ impl<'a> ReferenceHosts<'a> {
             _ if AGENTS.contains(&name) => site.start_agent(),
             _ => site.start_node("packetboat consumer"),
         };
+
         self.running.insert(name, process);
     }
 
     /// Drops all packets between one host and some `others`.
     pub(crate) fn cut(&self, name: &str, others: &[&str]) {
-        others
-            .iter()
-            .for_each(|other| self.network.blackhole(&self.hosts[place(name)], &self.hosts[place(other)]));
+        for other in others {
+            self.network.blackhole(&self.hosts[place(name)], &self.hosts[place(other)]);
+        }
     }
 
     pub(crate) fn restore_links(&self) {
@@ -156,17 +165,19 @@ impl<'a> ReferenceHosts<'a> {
     /// The severity level of a node on the `/mesh` page of `consumer-1`.
     pub(crate) fn level_on_page(&self, name: &str) -> Value {
         let mesh = self.get("consumer-1", "9613/mesh.json", "");
-        mesh["nodes"].as_array().unwrap().iter().find(|node| node["name"] == name).unwrap()["level"].clone()
+        let nodes = mesh["nodes"].as_array().unwrap();
+        let node = nodes.iter().find(|node| node["name"] == name).unwrap();
+        node["level"].clone()
     }
 
     /// The firing alerts, each formatted as `NAME NODE` without the `Packetboat` prefix.
     pub(crate) fn alerts(&self) -> BTreeSet<String> {
-        let name =
-            |alert: &Value| ["alertname", "node"].map(|it| alert["metric"][it].as_str().unwrap()).join(" ");
-        self.query("ALERTS{alertstate='firing'}")
-            .iter()
-            .map(|it| name(it).replace("Packetboat", ""))
-            .collect()
+        let mut alerts = BTreeSet::new();
+        for alert in self.query("ALERTS{alertstate='firing'}") {
+            let labels = ["alertname", "node"].map(|label| alert["metric"][label].as_str().unwrap());
+            alerts.insert(labels.join(" ").replace("Packetboat", ""));
+        }
+        alerts
     }
 
     /// The total in a panel of the dashboard's first row, if it shows one.
@@ -175,9 +186,12 @@ impl<'a> ReferenceHosts<'a> {
         let dashboard: Value = serde_json::from_slice(&dashboard).unwrap();
         let panel =
             dashboard["panels"].as_array().unwrap().iter().find(|panel| panel["title"] == title).unwrap();
+
         let query =
             panel["targets"][0]["expr"].as_str().unwrap().replace("$job", ".+").replace("$instance", ".+");
-        self.query(&query).first().map(|series| series["value"][1].as_str().unwrap().parse().unwrap())
+        let results = self.query(&query);
+        let series = results.first()?;
+        Some(series["value"][1].as_str().unwrap().parse().unwrap())
     }
 
     pub(crate) fn query(&self, query: &str) -> Vec<Value> {
@@ -194,5 +208,5 @@ impl<'a> ReferenceHosts<'a> {
 }
 
 fn place(name: &str) -> usize {
-    HOSTS.iter().position(|known| *known == name).unwrap()
+    HOSTS.iter().position(|host| *host == name).unwrap()
 }

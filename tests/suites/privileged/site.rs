@@ -59,8 +59,8 @@ impl<'a> Site<'a> {
         scratch: &'a Scratch,
     ) -> [Self; N] {
         let lines = names.iter().zip(hosts).map(|(name, host)| format!("{} {name}.example.net\n", host.ip()));
-        let hosts_file = String::from_iter(lines);
-        std::array::from_fn(|it| Self::install(names[it], &hosts[it], &hosts_file, scratch))
+        let hosts_file: String = lines.collect();
+        std::array::from_fn(|index| Self::install(names[index], &hosts[index], &hosts_file, scratch))
     }
 
     fn install(name: &'static str, host: &Host, hosts_file: &str, scratch: &'a Scratch) -> Self {
@@ -68,6 +68,7 @@ impl<'a> Site<'a> {
         let mut command = Process::command(program);
         command.args(arguments).args(["unshare", "--mount", "bash", "-c", &format!("{SHELL}{INSTALL}")]);
         command.arg(scratch.path()).arg(name).arg(binary()).arg(hosts_file);
+
         let keeper = Process::spawn(name, &mut command, &scratch.path().join(format!("{name}.log")));
         until(LIMIT, name, || when(keeper.log().contains("installed"), keeper.log()));
         Self { name, keeper, scratch }
@@ -81,12 +82,12 @@ impl<'a> Site<'a> {
         command
     }
 
-    /// Repeats a script until it succeeds and prints `wanted`.
-    pub(crate) fn shows(&self, script: &str, wanted: &str) {
-        until(LIMIT, &format!("`{wanted}` from `{script}` on {}", self.name), || {
+    /// Repeats a script until it succeeds and prints `expected_text`.
+    pub(crate) fn shows(&self, script: &str, expected_text: &str) {
+        until(LIMIT, &format!("`{expected_text}` from `{script}` on {}", self.name), || {
             let output = self.shell(script).output().unwrap();
-            let said = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
-            when(output.status.success() && said.contains(wanted), said)
+            let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
+            when(output.status.success() && text.contains(expected_text), text)
         });
     }
 
@@ -123,13 +124,18 @@ impl<'a> Site<'a> {
 
 /// Allows only the connections listed in the section's table.
 pub(crate) fn open_the_firewalls(section: &Page, network: &Network, names: &[&str], hosts: &[Host]) {
-    let host = |name| &hosts[names.iter().position(|known| *known == name).unwrap()];
+    let host = |name| &hosts[names.iter().position(|host_name| *host_name == name).unwrap()];
+
     for row in section.text.lines().filter(|line| line.starts_with("| ")).skip(1) {
         let cells: Vec<&str> = row.split('|').map(str::trim).collect();
-        for from in cells[1].split(", ") {
-            cells[2]
-                .split(", ")
-                .for_each(|to| network.allow(host(from), host(to), cells[3].parse().unwrap()));
+        let sources = cells[1];
+        let destinations = cells[2];
+        let port = cells[3].parse().unwrap();
+
+        for source in sources.split(", ") {
+            for destination in destinations.split(", ") {
+                network.allow(host(source), host(destination), port);
+            }
         }
     }
 }

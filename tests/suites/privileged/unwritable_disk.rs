@@ -10,24 +10,30 @@ const FAILED: i32 = 1;
 
 #[test]
 fn a_read_only_file_system_is_named_in_the_error() {
-    let (disk, fixture) = (Disk::of_mib(64), AgentFixture::new("read-only"));
+    let disk = Disk::of_mib(64);
+    let fixture = AgentFixture::new("read-only");
     let spool = disk.path().join("spool");
     let topology = fixture.topology(&format!("dir: {}, max_size: 16MiB", spool.display()));
+
     disk.make_read_only();
     assert_says(&refusal(&fixture, &topology, FAILED), &[&spool.display().to_string(), "cannot be written"]);
+
     // Repeat with an existing spool.
     disk.make_writable();
     assert!(fixture.agent(&topology).terminate(LIMIT).success());
     disk.make_read_only();
-    let said = refusal(&fixture, &topology, FAILED);
-    assert_says(&said, &[&spool.join("spool.lock").display().to_string(), "is read-only", "dmesg"]);
-    assert!(!said.contains("must be owned by"), "{said}");
+    let error = refusal(&fixture, &topology, FAILED);
+    assert_says(&error, &[&spool.join("spool.lock").display().to_string(), "is read-only", "dmesg"]);
+    assert!(!error.contains("must be owned by"), "{error}");
 }
 
 #[test]
 fn a_disk_without_inodes_is_named_in_the_error() {
-    let (disk, fixture) = (Disk::of_mib(16), AgentFixture::new("no-inodes"));
+    let disk = Disk::of_mib(16);
+    let fixture = AgentFixture::new("no-inodes");
     disk.use_up_inodes();
-    let said = refusal(&fixture, &fixture.topology(&format!("dir: {}/spool", disk.path().display())), FAILED);
-    assert_says(&said, &["no free inode", "df -i"]);
+
+    let error =
+        refusal(&fixture, &fixture.topology(&format!("dir: {}/spool", disk.path().display())), FAILED);
+    assert_says(&error, &["no free inode", "df -i"]);
 }

@@ -14,7 +14,7 @@ use tempfile::TempDir;
 use tests::ports::Port;
 
 /// Packages the binary that was built with this test. Rebuilding would replace it while other tests are running it.
-pub(crate) fn build(into: &Path) -> Result<PathBuf> {
+pub(crate) fn build(output_dir: &Path) -> Result<PathBuf> {
     let executable = std::env::current_exe()?;
     let profile = executable.ancestors().nth(2).context("the test is not in target/PROFILE/deps")?;
     ensure!(profile.join("packetboat").exists(), "no binary in {}: cargo build", profile.display());
@@ -22,7 +22,8 @@ pub(crate) fn build(into: &Path) -> Result<PathBuf> {
         Some(name) if name != "debug" => name,
         _ => "dev",
     };
-    let package = into.join("packetboat.deb");
+
+    let package = output_dir.join("packetboat.deb");
     let mut deb = Command::new(env!("CARGO"));
     deb.args(["deb", "--package", "packetboat", "--no-build", "--fast", "--compress-system"]);
     deb.args(["--profile", profile, "--output"]);
@@ -42,11 +43,12 @@ pub(crate) enum Place {
 impl Place {
     /// Installs the package if that is allowed. Otherwise unpacks it.
     pub(crate) fn new(package: &Path) -> Result<Self> {
-        let says_yes = |name| std::env::var(name).is_ok_and(|value| value == "1" || value == "true");
-        let asked = says_yes("PACKETBOAT_INSTALL") || says_yes("CI") && traces().is_empty();
-        if asked && output(Command::new("id").arg("-u"))? == "0" {
+        let is_enabled = |name| std::env::var(name).is_ok_and(|value| value == "1" || value == "true");
+        let may_install = is_enabled("PACKETBOAT_INSTALL") || (is_enabled("CI") && traces().is_empty());
+        if may_install && output(Command::new("id").arg("-u"))? == "0" {
             return Installed::new(package).map(Self::Installed);
         }
+
         let dir = tempfile::tempdir()?;
         output(Command::new("dpkg-deb").arg("-x").arg(package).arg(dir.path()))?;
         let ports = [Port::free(), Port::free(), Port::free()];
@@ -75,12 +77,12 @@ impl Place {
 
 /// Changes the unpacked units and topology, so that they use this directory and these ports.
 fn relocate(root: &Path, ports: &[Port; 3]) -> Result<()> {
-    let mut units: Vec<PathBuf> = fs::read_dir(root.join("usr/lib/systemd/system"))?
+    let mut files: Vec<PathBuf> = fs::read_dir(root.join("usr/lib/systemd/system"))?
         .map(|entry| Ok(entry?.path()))
         .collect::<Result<_>>()?;
     let topology = root.join("etc/packetboat/topology.yaml");
-    units.push(topology.clone());
-    for file in &units {
+    files.push(topology.clone());
+    for file in &files {
         let mut text = fs::read_to_string(file)?;
         for path in ["/usr/bin/packetboat", "/etc/packetboat", "/var/lib/packetboat"] {
             text = text.replace(path, &format!("{}{path}", root.display()));
@@ -89,12 +91,12 @@ fn relocate(root: &Path, ports: &[Port; 3]) -> Result<()> {
     }
 
     let mut text = fs::read_to_string(&topology)?;
-    for (port, free) in ["61613", "2003", "9613"].into_iter().zip(ports.iter().map(Port::number)) {
+    for (port, free_port) in ["61613", "2003", "9613"].into_iter().zip(ports.iter().map(Port::number)) {
         ensure!(
             text.contains(&format!(": 127.0.0.1:{port}")),
             "the shipped topology does not listen on {port}"
         );
-        text = text.replacen(&format!(": 127.0.0.1:{port}"), &format!(": 127.0.0.1:{free}"), 1);
+        text = text.replacen(&format!(": 127.0.0.1:{port}"), &format!(": 127.0.0.1:{free_port}"), 1);
     }
     Ok(fs::write(&topology, text)?)
 }
@@ -104,8 +106,12 @@ pub(crate) struct Installed(());
 
 impl Installed {
     fn new(package: &Path) -> Result<Self> {
-        let before = traces();
-        ensure!(before.is_empty(), "packetboat is in this system, and this test would purge it: {before:?}");
+        let existing_traces = traces();
+        ensure!(
+            existing_traces.is_empty(),
+            "packetboat is in this system, and this test would purge it: {existing_traces:?}"
+        );
+
         let installed = Self(());
         output(Command::new("dpkg").arg("-i").arg(package))?;
         let enabled = Path::new("/etc/systemd/system/multi-user.target.wants/packetboat@edge.service");
@@ -116,8 +122,8 @@ impl Installed {
     /// Purges the package, and checks that nothing is left.
     pub(crate) fn purge(self) -> Result<()> {
         output(Command::new("dpkg").args(["--purge", "packetboat"]))?;
-        let left = traces();
-        ensure!(left.is_empty(), "left behind: {left:?}");
+        let leftovers = traces();
+        ensure!(leftovers.is_empty(), "left behind: {leftovers:?}");
         Ok(())
     }
 }
@@ -144,17 +150,21 @@ fn traces() -> Vec<String> {
     ];
     let exists = |path: &&str| Path::new(path).symlink_metadata().is_ok();
     let mut traces: Vec<String> = paths.into_iter().filter(exists).map(str::to_owned).collect();
-    for question in ["getent passwd packetboat", "getent group packetboat", "dpkg-query -W packetboat"] {
-        traces.extend(output(Command::new("sh").args(["-c", question])));
+
+    for query in ["getent passwd packetboat", "getent group packetboat", "dpkg-query -W packetboat"] {
+        if let Ok(entry) = output(Command::new("sh").args(["-c", query])) {
+            traces.push(entry);
+        }
     }
     traces
 }
 
 /// Runs the command and returns what it prints. If it fails, the error contains all its output.
 pub(crate) fn output(command: &mut Command) -> Result<String> {
-    let ran = command.env("DEBIAN_FRONTEND", "noninteractive").stdin(Stdio::null()).output();
-    let Output { status, stdout, stderr } = ran.with_context(|| format!("cannot run {command:?}"))?;
-    let (stdout, stderr) = (String::from_utf8_lossy(&stdout), String::from_utf8_lossy(&stderr));
+    let result = command.env("DEBIAN_FRONTEND", "noninteractive").stdin(Stdio::null()).output();
+    let Output { status, stdout, stderr } = result.with_context(|| format!("cannot run {command:?}"))?;
+    let stdout = String::from_utf8_lossy(&stdout);
+    let stderr = String::from_utf8_lossy(&stderr);
     ensure!(status.success(), "{command:?}: {status}\n{stdout}{stderr}");
     Ok(stdout.trim().to_owned())
 }

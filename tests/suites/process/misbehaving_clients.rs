@@ -108,7 +108,7 @@ fn silent_and_half_finished_connections_do_not_block_others() {
     drop(connections);
     serves(&fixture, &mut agent);
     assert_log_is_short(&agent);
-    assert_eq!(fixture.sink.ledger().times("a", 1), 0, "half a line does not count as a line");
+    assert!(!fixture.sink.ledger().has_metric("a"), "half a line does not count as a line");
     assert!(agent.terminate(LIMIT).success());
 }
 

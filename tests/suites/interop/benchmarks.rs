@@ -16,27 +16,38 @@ fn the_benchmark_measures_every_figure() {
     let errors = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "{errors}");
 
-    let mut figures: BTreeMap<String, Vec<String>> = BTreeMap::new();
+    let mut units_by_group: BTreeMap<String, Vec<String>> = BTreeMap::new();
     let text = String::from_utf8(output.stdout).unwrap();
     let mut lines = text.lines().filter(|line| !line.is_empty());
     let machine: Value = serde_json::from_str(lines.next().unwrap()).unwrap();
     assert!(machine["machine"]["cores"].as_u64().unwrap() > 0, "{machine}");
+
     for line in lines {
-        let figure: Value = serde_json::from_str(line).unwrap();
+        let result: Value = serde_json::from_str(line).unwrap();
         // Such a small workload may use less than one CPU tick. The cost is then zero, and cost ratios are undefined.
         assert!(
-            figure["median"].as_f64().is_some_and(|median| median >= 0.0) || line.contains("times"),
+            result["median"].as_f64().is_some_and(|median| median >= 0.0) || line.contains("times"),
             "{line}"
         );
-        let group = figure["group"].as_str().unwrap().to_owned();
-        figures.entry(group).or_default().push(figure["unit"].as_str().unwrap().to_owned());
+
+        let group = result["group"].as_str().unwrap().to_owned();
+        units_by_group.entry(group).or_default().push(result["unit"].as_str().unwrap().to_owned());
     }
-    let has = |group: &str, units: &[&str]| {
-        let found = figures.get(group).unwrap_or_else(|| panic!("{group} in {figures:?}"));
-        assert!(units.iter().all(|unit| found.iter().any(|one| one == unit)), "{group}: {found:?}");
+
+    let assert_reports = |group: &str, units: &[&str]| {
+        let Some(reported_units) = units_by_group.get(group) else {
+            panic!("{group} in {units_by_group:?}");
+        };
+        for unit in units {
+            assert!(
+                reported_units.iter().any(|reported_unit| reported_unit == unit),
+                "{group}: {reported_units:?}"
+            );
+        }
     };
+
     let cost = ["CPU s/M lines", "lines/s", "peak RSS MiB"];
-    has("a reader that only counts", &["lines/s"]);
+    assert_reports("a reader that only counts", &["lines/s"]);
     for group in [
         "plaintext in, link down",
         "STOMP in, 500 lines a message",
@@ -44,10 +55,11 @@ fn the_benchmark_measures_every_figure() {
         "drain to an answering stub",
         "live, in to out",
     ] {
-        has(group, &cost);
+        assert_reports(group, &cost);
     }
-    has("latency at 10,000 lines/s", &["p50 ms", "p99 ms", "% of a core"]);
-    has("disk", &["B/line", "share of raw, tagged"]);
+
+    assert_reports("latency at 10,000 lines/s", &["p50 ms", "p99 ms", "% of a core"]);
+    assert_reports("disk", &["B/line", "share of raw, tagged"]);
     for lines in [1, 2, 20] {
         let units = [
             "CPU s/M lines taken in",
@@ -57,41 +69,60 @@ fn the_benchmark_measures_every_figure() {
             "peak RSS MiB, filling",
             "peak RSS MiB, draining",
         ];
-        has(&format!("with a backlog of {lines} M lines"), &units);
+        assert_reports(&format!("with a backlog of {lines} M lines"), &units);
     }
+
     for lines in [2, 20] {
         let units = ["CPU to take in a line", "CPU to drain a line", "drain rate"];
         let units = units.map(|unit| format!("{unit}, of the backlog before"));
-        has(&format!("with a backlog of {lines} M lines"), &units.each_ref().map(String::as_str));
+        assert_reports(&format!("with a backlog of {lines} M lines"), &units.each_ref().map(String::as_str));
     }
-    has("idle", &["% of a core", "RSS MiB"]);
+
+    assert_reports("idle", &["% of a core", "RSS MiB"]);
     for connections in ["1 connection", "1000 connections"] {
         let group = format!("100,000 lines/s over {connections}");
-        has(&group, &["CPU s/M lines", "rows/s", "rows/s, link down", "B/line on disk"]);
+        assert_reports(&group, &["CPU s/M lines", "rows/s", "rows/s, link down", "B/line on disk"]);
     }
-    has("10,000 producers that come and go", &["% of a core"]);
-    has("10,000 STOMP sessions that stay", &["RSS MiB"]);
-    has("drain agent to agent, zstd", &["lines/s", "peak RSS MiB, sender", "peak RSS MiB, receiver"]);
-    has("drain to rabbitmq", &["lines/s", "CPU s/M lines"]);
-    for lines in ["500 lines", "1 line"] {
-        has(&format!("consumer of rabbitmq, {lines} a message"), &cost);
-    }
-    has("10,000 fresh lines/s beside a backlog of 6 M", &["p99 ms"]);
-    has("fresh lines to rabbitmq after 20 s", &["p99 ms", "share of the link"]);
-    has("a receiver slows to a tenth and recovers", &["longest ms", "least drain rate, of the mean"]);
-    for queue in ["queue with priorities", "plain queue"] {
-        has(&format!("fresh lines to carbon, {queue}"), &["p99 ms"]);
-    }
-    has("WAN, 90 ms, 100 Mbit/s, a reset a minute", &["share of the line", "B/line on the wire"]);
+    assert_reports("10,000 producers that come and go", &["% of a core"]);
+    assert_reports("10,000 STOMP sessions that stay", &["RSS MiB"]);
 
+    assert_reports(
+        "drain agent to agent, zstd",
+        &["lines/s", "peak RSS MiB, sender", "peak RSS MiB, receiver"],
+    );
+    assert_reports("drain to rabbitmq", &["lines/s", "CPU s/M lines"]);
+    for lines in ["500 lines", "1 line"] {
+        assert_reports(&format!("consumer of rabbitmq, {lines} a message"), &cost);
+    }
+
+    assert_reports("10,000 fresh lines/s beside a backlog of 6 M", &["p99 ms"]);
+    assert_reports("fresh lines to rabbitmq after 20 s", &["p99 ms", "share of the link"]);
+    assert_reports(
+        "a receiver slows to a tenth and recovers",
+        &["longest ms", "least drain rate, of the mean"],
+    );
+    for queue in ["queue with priorities", "plain queue"] {
+        assert_reports(&format!("fresh lines to carbon, {queue}"), &["p99 ms"]);
+    }
+    assert_reports("WAN, 90 ms, 100 Mbit/s, a reset a minute", &["share of the line", "B/line on the wire"]);
+
+    assert_results_page_is_complete(&text);
+}
+
+/// Renders the results page from the benchmark's JSON lines, and checks that every row has a value.
+fn assert_results_page_is_complete(results: &str) {
     let script = "import figures, json, sys; print(figures.full_speed([json.loads(it) for it in sys.stdin if it.strip()]))";
-    let mut page = Command::new("python3");
-    page.args(["-B", "-c", script]).current_dir(format!("{TESTS}/benchmarks/scenarios"));
-    page.stdin(Stdio::piped()).stdout(Stdio::piped());
-    let mut page = page.spawn().unwrap();
-    page.stdin.take().unwrap().write_all(text.as_bytes()).unwrap();
-    let page = String::from_utf8(page.wait_with_output().unwrap().stdout).unwrap();
-    let is_missing = |row: &str| row.split(" | ").nth(1).is_some_and(|figure| figure.starts_with('–'));
+    let mut python = Command::new("python3")
+        .args(["-B", "-c", script])
+        .current_dir(format!("{TESTS}/benchmarks/scenarios"))
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .spawn()
+        .unwrap();
+    python.stdin.take().unwrap().write_all(results.as_bytes()).unwrap();
+    let page = String::from_utf8(python.wait_with_output().unwrap().stdout).unwrap();
+
+    let is_missing = |row: &str| row.split(" | ").nth(1).is_some_and(|cell| cell.starts_with('–'));
     assert!(page.contains("Throughput and latency") && !page.lines().any(is_missing), "{page}");
 }
 
@@ -102,6 +133,7 @@ fn ordinary_traffic_is_measured_beside_vmagent() {
     let mut bench = Command::new(format!("{TESTS}/bench"));
     bench.args(["everyday", "--only", "collectd:200", "--seconds", "10"]);
     let output = bench.env("PACKETBOAT_BINARY", tests::packetboat::binary()).output().unwrap();
+
     let page = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
     assert!(
         output.status.success() && page.contains("| bytes on the link, × vmagent | collectd, 200 |"),

@@ -57,15 +57,16 @@ impl BrokeredAgents {
         self.deployment.start_agent("eu", &self.topology("eu.yaml", hub))
     }
 
-    /// Waits until all points are at the sink. Checks that there are at most `copies_max` duplicates.
-    fn check(&self, points: &Points, copies_max: u64) {
+    /// Waits until all points are at the sink. Checks that there are at most `max_duplicates` duplicates.
+    fn check(&self, points: &Points, max_duplicates: u64) {
         until(LIMIT, "all points at the sink", || {
             let missing = self.sink.ledger().compare(points, points.all()).missing.len();
             when(missing == 0, missing)
         });
+
         let comparison = self.sink.ledger().compare(points, points.all());
         assert_eq!(comparison.altered, [0; 0]);
-        assert!(comparison.duplicates <= copies_max, "{} copies", comparison.duplicates);
+        assert!(comparison.duplicates <= max_duplicates, "{} copies", comparison.duplicates);
     }
 }
 
@@ -83,20 +84,22 @@ fn a_full_queue_on_rabbitmq_is_shown_as_refused_and_drains_once_there_is_room() 
     let mut broker = Broker::start(Kind::RabbitMq);
     let limit = r#"{"max-length": 20, "overflow": "reject-publish"}"#;
     broker.control(&["set_policy", "short", "trouble", limit, "--apply-to", "queues"]);
+
     let mesh = BrokeredAgents::new();
     let mut us = mesh.start_us(broker.address());
     let points = Points::bulky("full", 200, 5_000);
     plaintext(mesh.deployment.node("us").graphite(), &points, points.all()).unwrap();
 
     wait_for_hub(&us, "refused");
-    let waiting = us.backlog("hub");
-    assert!(waiting > 0);
+    let backlog = us.backlog("hub");
+    assert!(backlog > 0);
     assert_eq!(us.link_status("hub")["aside"]["lines"], 0, "no batch is at fault");
     assert_eq!(us.metrics().get("packetboat_link_up{to=\"hub\"}"), Some(0.0));
 
     let mut eu = mesh.start_eu(broker.address());
     drained(&us, "hub");
     wait_for_hub(&us, "up");
+
     mesh.check(&points, WINDOW_LINES_MAX);
     assert_eq!(us.link_status("hub")["aside"]["lines"], 0);
     assert!(us.terminate(LIMIT).success());
@@ -111,6 +114,7 @@ fn a_memory_alarm_on_rabbitmq_stops_receipts_and_nothing_is_lost() {
     let mesh = BrokeredAgents::new();
     let mut us = mesh.start_us(broker.address());
     let mut eu = mesh.start_eu(broker.address());
+
     let points = Points::bulky("alarm", 200, 10_000);
     let half = points.count() / 2;
     plaintext(mesh.deployment.node("us").graphite(), &points, 0..half).unwrap();
@@ -123,6 +127,7 @@ fn a_memory_alarm_on_rabbitmq_stops_receipts_and_nothing_is_lost() {
         let alarms = status["alarms"].as_array().map_or(0, Vec::len);
         when(alarms > 0, alarms)
     });
+
     plaintext(mesh.deployment.node("us").graphite(), &points, half..points.count()).unwrap();
     // Heartbeats continue, so the session stays open.
     wait_for_hub(&us, "stalled");
@@ -136,6 +141,7 @@ fn a_memory_alarm_on_rabbitmq_stops_receipts_and_nothing_is_lost() {
 
     broker.control(&["set_vm_memory_high_watermark", "0.4"]);
     drained(&us, "hub");
+
     mesh.check(&points, WINDOW_LINES_MAX);
     assert_eq!(us.link_status("hub")["aside"]["lines"], 0);
     assert!(us.terminate(LIMIT).success());
@@ -154,29 +160,36 @@ fn messages_that_activemq_redelivers_are_taken_once() {
 
 /// Cuts the collector's connection to its broker in the middle of its ACKs, after its commits.
 fn acknowledgements_are_cut(kind: Kind) {
-    let (broker, mesh) = (Broker::shared(kind), BrokeredAgents::new());
-    let way = Proxy::before(broker.address());
+    const POINTS_PER_ROUND: usize = 2_000;
+
+    let broker = Broker::shared(kind);
+    let mesh = BrokeredAgents::new();
+    let proxy = Proxy::before(broker.address());
     let mut us = mesh.start_us(broker.address());
-    let mut eu = mesh.start_eu(way.address());
+    let mut eu = mesh.start_eu(proxy.address());
+
     // An ACK is about 30 bytes or more.
-    let cuts = [3, 40, 100, 333, 1_000];
-    let points = Points::bulky("acks", 200, cuts.len() * 2_000 + 1);
-    for (round, cut_after) in cuts.into_iter().enumerate() {
+    let cut_offsets = [3, 40, 100, 333, 1_000];
+    let points = Points::bulky("acks", 200, cut_offsets.len() * POINTS_PER_ROUND + 1);
+    for (round, cut_after) in cut_offsets.into_iter().enumerate() {
         wait_for_hub(&eu, "up");
-        way.cut_after(cut_after);
-        plaintext(mesh.deployment.node("us").graphite(), &points, round * 2_000..(round + 1) * 2_000)
-            .unwrap();
-        until(LIMIT, "the cut", || when(way.is_cut(), way.bytes_up()));
-        way.restore();
+        proxy.cut_after(cut_after);
+
+        let numbers = round * POINTS_PER_ROUND..(round + 1) * POINTS_PER_ROUND;
+        plaintext(mesh.deployment.node("us").graphite(), &points, numbers).unwrap();
+        until(LIMIT, "the cut", || when(proxy.is_cut(), proxy.bytes_up()));
+        proxy.restore();
         drained(&us, "hub");
     }
+
     // The last point queues behind the redeliveries.
     wait_for_hub(&eu, "up");
     plaintext(mesh.deployment.node("us").graphite(), &points, points.count() - 1..points.count()).unwrap();
     mesh.check(&points, 0);
+
     drained(&eu, "sink");
-    let again = eu.metrics().sum("packetboat_duplicate_batches_total");
-    assert!(again >= Some(1.0), "some batches were redelivered: {again:?}");
+    let duplicate_batches = eu.metrics().sum("packetboat_duplicate_batches_total");
+    assert!(duplicate_batches >= Some(1.0), "some batches were redelivered: {duplicate_batches:?}");
     mesh.check(&points, 0);
 
     // No message is left on the queue, because the collector has acknowledged all of them in the end.

@@ -39,56 +39,65 @@ fn a_kill_loses_at_most_the_lines_that_carbon_had_read() {
     carbon_restarts_under_load(Kind::ActiveMq, Carbon::kill);
 }
 
-fn carbon_restarts_under_load(kind: Kind, end: fn(&mut Carbon)) {
+fn carbon_restarts_under_load(kind: Kind, shut_down: fn(&mut Carbon)) {
     let mut mesh = WholeMesh::over(kind, "");
     let points = Points::new("restart", METRICS, POINTS_MAX);
-    let (sent, enough) = (AtomicUsize::new(0), AtomicBool::new(false));
-    let (graphite, ledger) = (mesh.graphite(), &*mesh.ledger);
-    let confirmed_by_the_dead = std::thread::scope(|scope| {
-        let producer = scope.spawn(|| send_until(&enough, graphite, ledger, &points, &sent));
+    let sent_count = AtomicUsize::new(0);
+    let should_stop = AtomicBool::new(false);
+    let graphite = mesh.graphite();
+    let ledger = &*mesh.ledger;
+
+    let confirmed_before_restart = std::thread::scope(|scope| {
+        let producer = scope.spawn(|| send_until(&should_stop, graphite, ledger, &points, &sent_count));
         written(&mesh.carbon, ledger, &points);
-        end(&mut mesh.carbon);
+
+        shut_down(&mut mesh.carbon);
         wait_for_closed_connections(&mesh.ways);
-        let confirmed = ledger.confirmed(&points, 0..sent.load(Ordering::SeqCst));
+        let confirmed = ledger.confirmed(&points, 0..sent_count.load(Ordering::SeqCst));
+
         mesh.carbon.restart();
-        enough.store(true, Ordering::SeqCst);
+        should_stop.store(true, Ordering::SeqCst);
         producer.join().unwrap();
         confirmed
     });
-    check(&mesh, &points, 0..sent.into_inner(), &confirmed_by_the_dead);
+
+    check(&mesh, &points, 0..sent_count.into_inner(), &confirmed_before_restart);
 }
 
 /// Sends with many short clients, one after another. Each waits until its lines are committed.
 fn send_until(
-    enough: &AtomicBool,
+    should_stop: &AtomicBool,
     graphite: SocketAddr,
     ledger: &Ledger,
     points: &Points,
-    sent: &AtomicUsize,
+    sent_count: &AtomicUsize,
 ) {
     for start in points.all().step_by(POINTS_A_CLIENT) {
         let end = start + POINTS_A_CLIENT;
-        sent.store(end, Ordering::SeqCst);
+        sent_count.store(end, Ordering::SeqCst);
         plaintext(graphite, points, start..end).unwrap();
+
         until(LIMIT, "carbon to keep up", || {
-            let ahead = end.saturating_sub(ledger.confirmed_count());
-            when(ahead <= POINTS_AHEAD_MAX, ahead)
+            let unconfirmed_count = end.saturating_sub(ledger.confirmed_count());
+            when(unconfirmed_count <= POINTS_AHEAD_MAX, unconfirmed_count)
         });
-        if enough.load(Ordering::SeqCst) {
+        if should_stop.load(Ordering::SeqCst) {
             return;
         }
     }
+
     panic!("the load ended before carbon was back");
 }
 
 /// Waits until carbon has confirmed many lines and written some, so that only part of them can be lost. All whisper
 /// files must exist by then, because a partially created file would stay corrupt.
 fn written(carbon: &Carbon, ledger: &Ledger, points: &Points) {
-    let wanted = short_or_full(50_000, 300_000);
+    let min_confirmed = short_or_full(50_000, 300_000);
     until(LIMIT, "receipts from carbon", || {
         let confirmed = ledger.confirmed_count();
-        when(confirmed >= wanted, confirmed)
+        when(confirmed >= min_confirmed, confirmed)
     });
+
     until(LIMIT, "carbon's writer", || {
         let missing = carbon.whisper().missing(points, 0..METRICS).len();
         when(missing == 0, missing)
@@ -96,30 +105,37 @@ fn written(carbon: &Carbon, ledger: &Ledger, points: &Points) {
 }
 
 /// Waits until all connections to the dead carbon have closed, so that the ledger contains its last receipts.
-fn wait_for_closed_connections(ways: &[Proxy]) {
+fn wait_for_closed_connections(proxies: &[Proxy]) {
     until(LIMIT, "the end of carbon's connections", || {
-        let standing: usize = ways.iter().map(Proxy::standing).sum();
-        when(standing == 0, standing)
+        let open_connections: usize = proxies.iter().map(Proxy::standing).sum();
+        when(open_connections == 0, open_connections)
     });
 }
 
-fn check(mesh: &WholeMesh, points: &Points, numbers: Range<usize>, confirmed_by_the_dead: &HashSet<usize>) {
+fn check(
+    mesh: &WholeMesh,
+    points: &Points,
+    numbers: Range<usize>,
+    confirmed_before_restart: &HashSet<usize>,
+) {
     until(LIMIT, "every line's receipt from carbon", || {
         let confirmed = mesh.ledger.confirmed_count();
         when(confirmed == numbers.len(), format!("{confirmed} of {}", numbers.len()))
     });
     mesh.drained();
+
     let missing = || mesh.carbon.whisper().missing(points, numbers.clone());
     until(LIMIT, "every value in whisper except those that the killed carbon had read", || {
         let missing = missing();
-        let unexplained = missing.iter().filter(|number| !confirmed_by_the_dead.contains(number)).count();
+        let unexplained = missing.iter().filter(|number| !confirmed_before_restart.contains(number)).count();
         when(unexplained == 0, format!("{unexplained} of {} missing are unexplained", missing.len()))
     });
+
     println!(
         "{} points, {} confirmed by the dead carbon, {} of them lost with it",
         numbers.len(),
-        confirmed_by_the_dead.len(),
+        confirmed_before_restart.len(),
         missing().len(),
     );
-    assert!(confirmed_by_the_dead.len() < numbers.len(), "carbon ended after the load, not under it");
+    assert!(confirmed_before_restart.len() < numbers.len(), "carbon ended after the load, not under it");
 }

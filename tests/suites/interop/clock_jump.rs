@@ -18,14 +18,20 @@ const TIMES: [&str; 5] = [
     "/inputs/0/last_ms",
 ];
 
-/// Waits until the status shows one outage, and each timestamp in `times` is at least `seconds_min` old.
-fn wait_for_ages(agent: &Packetboat, times: &[&str], seconds_min: i64) {
-    until(LIMIT, &format!("the ages of {times:?}"), || {
+/// The age of the timestamp at a JSON `pointer` in the status.
+fn age_seconds(status: &serde_json::Value, pointer: &str) -> Option<i64> {
+    let now_ms = status["now_ms"].as_i64()?;
+    let timestamp_ms = status.pointer(pointer)?.as_i64()?;
+    Some((now_ms - timestamp_ms) / 1000)
+}
+
+/// Waits until the status shows one outage, and each timestamp in `pointers` is at least `min_seconds` old.
+fn wait_for_ages(agent: &Packetboat, pointers: &[&str], min_seconds: i64) {
+    until(LIMIT, &format!("the ages of {pointers:?}"), || {
         let status = agent.status();
-        let age = |time: &&str| Some((status["now_ms"].as_i64()? - status.pointer(time)?.as_i64()?) / 1000);
-        let ages: Vec<_> = times.iter().map(age).collect();
-        let are_right = ages.iter().all(|age| age.is_some_and(|age| (seconds_min..600).contains(&age)));
-        when(are_right && status["outages"].as_array().unwrap().len() == 1, format!("{ages:?}"))
+        let ages: Vec<_> = pointers.iter().map(|pointer| age_seconds(&status, pointer)).collect();
+        let are_plausible = ages.iter().all(|age| age.is_some_and(|age| (min_seconds..600).contains(&age)));
+        when(are_plausible && status["outages"].as_array().unwrap().len() == 1, format!("{ages:?}"))
     });
 }
 
@@ -33,18 +39,19 @@ fn wait_for_ages(agent: &Packetboat, times: &[&str], seconds_min: i64) {
 fn ages_go_on_when_the_clock_is_stepped() {
     let scratch = Scratch::new("stepped-clock");
     let ports: [Port; 3] = std::array::from_fn(|_| Port::free());
-    let [lines, http, nobody] = ports.each_ref().map(Port::address);
+    let [graphite, http, dead_upstream] = ports.each_ref().map(Port::address);
     let text = format!(
         "mesh: test
 self_metrics: off
 agents:
   edge:
-    listen: {{ graphite: '{lines}', http: '{http}' }}
+    listen: {{ graphite: '{graphite}', http: '{http}' }}
     spool: {{ dir: {}/edge }}
-    forward: {{ name: graphite, to: 'graphite://{nobody}' }}
+    forward: {{ name: graphite, to: 'graphite://{dead_upstream}' }}
 ",
         scratch.path().display()
     );
+
     let clock = scratch.path().join("clock");
     let set_clock = |offset| std::fs::rename(scratch.write("next", offset), &clock).unwrap();
     let wrapper = [
@@ -54,17 +61,20 @@ agents:
         "FAKETIME_NO_CACHE=1",
         &format!("FAKETIME_TIMESTAMP_FILE={}", clock.display()),
     ];
+
     set_clock("+2h");
     let topology = scratch.write("topology.yaml", &text);
     let mut agent = Packetboat::start(&["agent", "edge"], &topology, http, &scratch, &wrapper);
     agent.ready();
-    plaintext(lines, &Points::new("a", 1, 1), 0..1).unwrap();
+    plaintext(graphite, &Points::new("a", 1, 1), 0..1).unwrap();
     wait_for_ages(&agent, &TIMES, 5);
+
     for (offset, hours) in [("+0", 0), ("+5h", 5)] {
         set_clock(offset);
         until(LIMIT, "the step", || {
-            let ahead = agent.status()["now_ms"].as_i64().unwrap() / 1000 - tests::points::now_seconds();
-            when((ahead - hours * 3600).abs() < 600, ahead)
+            let seconds_ahead =
+                agent.status()["now_ms"].as_i64().unwrap() / 1000 - tests::points::now_seconds();
+            when((seconds_ahead - hours * 3600).abs() < 600, seconds_ahead)
         });
         wait_for_ages(&agent, &TIMES, 5);
     }

@@ -9,29 +9,32 @@ use tests::packetboat::{command, emit_one, text};
 fn emit_and_status_work_over_tls() {
     let edge = Edge::keeping_over_tls(true);
     let tls = edge.tls().unwrap();
-    let own = tls.own.as_ref().unwrap();
-    let [ca, cert, key] = [&tls.ca, &own.cert, &own.key].map(|path| path.to_str().unwrap());
-    let files = ["--ca", ca, "--cert", cert, "--key", key];
+    let client = tls.own.as_ref().unwrap();
+    let [ca, cert, key] = [&tls.ca, &client.cert, &client.key].map(|path| path.to_str().unwrap());
+    let tls_flags = ["--ca", ca, "--cert", cert, "--key", key];
+
     let emit = |flags: &[&str]| emit_one(&edge.stomp().to_string(), flags);
-    let emitted = emit(&files);
+    let emit_output = emit(&tls_flags);
     assert!(
-        emitted.status.success() && emitted.stdout.is_empty() && emitted.stderr.is_empty(),
-        "{emitted:?}"
+        emit_output.status.success() && emit_output.stdout.is_empty() && emit_output.stderr.is_empty(),
+        "{emit_output:?}"
     );
 
     let https = edge.https().to_string();
-    let status =
-        |files: &[&str]| command(&[&["status", "--url", &format!("https://{https}")], files].concat());
-    let shown = text(&status(&files).stdout);
-    assert!(shown.starts_with("agent edge of mesh test"), "{shown:?}");
-    let backlog = shown.lines().find(|line| line.starts_with("subscribers:")).unwrap();
-    assert_eq!(backlog.split_whitespace().nth(2), Some("1"), "{shown:?}");
-    let check_refused = |output: Output, expected: &str| {
+    let status = |tls_flags: &[&str]| {
+        command(&[&["status", "--url", &format!("https://{https}")], tls_flags].concat())
+    };
+    let status_text = text(&status(&tls_flags).stdout);
+    assert!(status_text.starts_with("agent edge of mesh test"), "{status_text:?}");
+    let backlog = status_text.lines().find(|line| line.starts_with("subscribers:")).unwrap();
+    assert_eq!(backlog.split_whitespace().nth(2), Some("1"), "{status_text:?}");
+
+    let assert_rejected = |output: Output, expected: &str| {
         assert_eq!((output.status.code(), &*text(&output.stdout)), (Some(1), ""), "{output:?}");
         assert!(text(&output.stderr).contains(expected), "{output:?}");
     };
     // The system does not trust the CA, and the agent requires a client certificate.
-    check_refused(status(&[]), "`ca`");
-    check_refused(emit(&["--tls"]), "`ca`");
-    check_refused(status(&files[..2]), "certificate");
+    assert_rejected(status(&[]), "`ca`");
+    assert_rejected(emit(&["--tls"]), "`ca`");
+    assert_rejected(status(&tls_flags[..2]), "certificate");
 }

@@ -32,8 +32,8 @@ const NAMES: [&str; 14] = [
 ];
 const EACH: usize = 50;
 
-fn convert(file: &Path, more: &[&str]) -> Output {
-    command(&[&["topology", "convert", file.to_str().unwrap()], more].concat())
+fn convert(file: &Path, flags: &[&str]) -> Output {
+    command(&[&["topology", "convert", file.to_str().unwrap()], flags].concat())
 }
 
 fn report(output: &Output) -> String {
@@ -51,23 +51,30 @@ fn start(text: &str, http: &Port, scratch: &Scratch) -> Packetboat {
 /// Sends the same names through `relay`, and through an agent with its converted `file`. The shards receive `copies`
 /// lines per pass over [`NAMES`].
 fn agent_replaces(relay: &Relay, file: &str, shards: &Shards, copies: usize) {
-    let (scratch, http, port, now) = (Scratch::new("convert"), Port::free(), Port::free(), now_seconds());
-    let round =
-        |number: usize| NAMES.map(|name| format!("{} 1 {now}\n", name.replace('#', &number.to_string())));
-    let lines: String = (0..EACH).flat_map(round).collect();
+    let scratch = Scratch::new("convert");
+    let http = Port::free();
+    let port = Port::free();
+
+    let now = now_seconds();
+    let mut lines = String::new();
+    for number in 0..EACH {
+        for template in NAMES {
+            let name = template.replace('#', &number.to_string());
+            lines += &format!("{name} 1 {now}\n");
+        }
+    }
+
     send(relay.address(), &lines);
-    let wanted = shards.take(copies * EACH);
+    let relay_placement = shards.take(copies * EACH);
 
     let output = convert(&relay.file(file), &[]);
     assert!(output.status.success(), "{}", report(&output));
     let text = String::from_utf8(output.stdout).unwrap();
-    let _agent = start(
-        &text.replace(&format!("\"{}\"", relay.address()), &port.address().to_string()),
-        &http,
-        &scratch,
-    );
+    let topology = text.replace(&format!("\"{}\"", relay.address()), &port.address().to_string());
+    let _agent = start(&topology, &http, &scratch);
+
     send(port.address(), &lines);
-    assert_eq!(shards.take(copies * EACH), wanted, "{text}");
+    assert_eq!(shards.take(copies * EACH), relay_placement, "{text}");
 }
 
 #[test]
@@ -87,6 +94,7 @@ match * send to all stop;
 match ^other\. send to web;
 "
     );
+
     // Three names go to web, three to db, and one is dropped. Seven have three copies each.
     agent_replaces(&Relay::c(&text, ""), "relay.conf", &shards, 3 + 3 + 7 * 3);
 }
@@ -109,6 +117,7 @@ fn an_agent_routes_like_the_rules_of_carbon_relay() {
         "[default]\ndefault = true\ndestinations = {a}:a, {b}\n[web]\npattern = ^web\\.\ndestinations = {web}, 127.0.0.9:1\n\
          [db]\npattern = ^db[0-9]\\.|\\.(debug|count)$\ndestinations = {db}\n"
     );
+
     for file in ["relay-rules.conf", "carbon.conf"] {
         let relay = Relay::carbon(&format!("DESTINATIONS = {web}, {db}, {a}:a, {b}"), &rules);
         agent_replaces(&relay, file, &shards, 3 + 4 + 7 * 2);
@@ -133,10 +142,12 @@ fn the_file_is_written_although_a_part_has_no_translation() {
         "include {}/*.cluster;\nmatch (a)\\1 send to blackhole;\nmatch * send to g;\n",
         scratch.path().display()
     );
-    let (file, topology) = (scratch.write("relay.conf", &text), scratch.write("topology.yaml", "mine"));
+    let file = scratch.write("relay.conf", &text);
+    let topology = scratch.write("topology.yaml", "mine");
     let target = topology.to_str().unwrap();
 
     assert!(report(&convert(&file, &["-o", target])).contains("already exists; overwrite it with --force"));
+
     let output = convert(&file, &["-o", target, "--force"]);
     assert_eq!(output.status.code(), Some(1));
     let note = "relay.conf:2: not translated: `(a)\\1` is omitted: backreferences are not supported";
@@ -150,11 +161,13 @@ fn the_file_is_written_although_a_part_has_no_translation() {
 fn running_relays_make_the_same_copies() {
     let shards = Shards::on(&[1, 2, 3]);
     let &[a, b, c] = shards.addresses() else { panic!() };
+
     let text = format!(
         r"cluster copy forward {a}; cluster any any_of {b} {c}; match ^db[0-9]+ send to copy;
 rewrite ^(web|webs) into \^1; match * send to any;"
     );
     agent_replaces(&Relay::c(&text, ""), "relay.conf", &shards, 2 + NAMES.len());
+
     let rules = format!(
         "[copy]\npattern = ^DB\\d|env=\ncontinue = true\ndestinations = {a}\n[all]\ndefault = true\ndestinations = {b}"
     );
@@ -172,9 +185,12 @@ fn verify_names_each_difference_of_an_edited_topology() {
     let file = scratch
         .write("relay.conf", "cluster c forward 127.0.0.1:1; rewrite ^old into new; match * send to c;");
     let text = String::from_utf8(convert(&file, &[]).stdout).unwrap().replace("to: new", "to: other");
-    let (names, edited) = (scratch.write("names", "old.a\nweb.a 1 2\n"), scratch.write("edited.yaml", &text));
+    let names = scratch.write("names", "old.a\nweb.a 1 2\n");
+    let edited = scratch.write("edited.yaml", &text);
+
     let output =
         convert(&file, &["--verify", names.to_str().unwrap(), "--against", edited.to_str().unwrap()]);
+
     assert_eq!(output.status.code(), Some(1));
     assert_eq!(
         String::from_utf8(output.stdout).unwrap(),

@@ -1,6 +1,8 @@
 //! Authentication between two agents, with valid and invalid certificates and passcodes.
 
+use std::io::Write as _;
 use std::path::Path;
+use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use tests::certificates::Authority;
@@ -41,28 +43,29 @@ impl Pair {
         self.ports[2].address()
     }
 
-    /// Starts both agents. `its` contains extra settings for `us`. `eu` has these `users`, and one listener of type
-    /// `listen`.
-    fn start(&self, its: &str, listen: &str, users: &str) -> (Packetboat, Packetboat) {
+    /// Starts both agents. `eu` has these `users`, and one listener of type `listen`.
+    fn start(&self, us_settings: &str, listen: &str, users: &str) -> (Packetboat, Packetboat) {
         let over_tls = listen == "stomp+tls";
         let [graphite, us_http, stomp, eu_http] = self.ports.each_ref().map(Port::address);
         let dir = self.dir().display();
-        let tls = match over_tls {
-            true => {
-                format!("tls: {{ cert: {dir}/eu.pem, key: {dir}/eu.key, client_ca: {dir}/ours.pem }}\n    ")
-            }
-            false => String::new(),
+        let tls = if over_tls {
+            format!("tls: {{ cert: {dir}/eu.pem, key: {dir}/eu.key, client_ca: {dir}/ours.pem }}\n    ")
+        } else {
+            String::new()
         };
+
         let text = format!(
             "mesh: test\nself_metrics: off\nagents:\n  us:\n    listen: {{ graphite: \"{graphite}\", http: \"{us_http}\" }}\n    \
-             spool: {{ dir: {dir}/us }}\n{its}  eu:\n    listen: {{ {listen}: \"{stomp}\", http: \"{eu_http}\" }}\n    \
+             spool: {{ dir: {dir}/us }}\n{us_settings}  eu:\n    listen: {{ {listen}: \"{stomp}\", http: \"{eu_http}\" }}\n    \
              {tls}users:\n{users}    \
              spool: {{ dir: {dir}/eu }}\n    forward: {{ name: sink, to: \"graphite://{}\" }}\n",
             self.sink.address()
         );
         let topology = self.scratch.write("topology.yaml", &text);
+
         let eu = Packetboat::agent("eu", &topology, eu_http, &self.scratch);
-        (Packetboat::agent("us", &topology, us_http, &self.scratch), eu)
+        let us = Packetboat::agent("us", &topology, us_http, &self.scratch);
+        (us, eu)
     }
 
     fn arrives(&self, points: &Points) {
@@ -90,42 +93,49 @@ const NODE: &str = "      node: { certificate: node.test, role: node, node: us, 
 fn certificates_identify_nodes_and_can_be_replaced_while_a_link_is_up() {
     let pair = Pair::new("doors");
     let dir = pair.dir().display().to_string();
-    let ours = Authority::new(pair.dir(), "ours");
-    ours.sign("us", &NAMES, 10);
-    ours.sign("eu", &NAMES, 10);
-    let its = format!(
+    let our_ca = Authority::new(pair.dir(), "ours");
+    our_ca.sign("us", &NAMES, 10);
+    our_ca.sign("eu", &NAMES, 10);
+    let us_settings = format!(
         "    tls: {{ ca: {dir}/ours.pem, cert: {dir}/us.pem, key: {dir}/us.key }}\n    forward: {{ to: eu, tls: {{ ca: {dir}/ours.pem, cert: {dir}/us.pem, key: {dir}/us.key }} }}\n"
     );
+
     pair.sink.proxy().leave();
-    let (us, eu) = pair.start(&its, "stomp+tls", NODE);
+    let (us, eu) = pair.start(&us_settings, "stomp+tls", NODE);
     let points = Points::new("doors.a", 100, 5_000);
     plaintext(pair.graphite(), &points, points.all()).unwrap();
     until(LIMIT, "all lines at `eu`", || {
         let backlog = us.backlog("eu");
         when(backlog == 0, format!("{backlog} wait: {}", last_error(&us)))
     });
+
     let export = command(&["spool", "export", "--numbers", "--dir", &format!("{dir}/eu")]);
     let export = String::from_utf8(export.stdout).unwrap();
     assert!(export.lines().count() == 5_000 && export.lines().all(|line| line.starts_with("us:")));
 
     // `eu` loads a new certificate only once the matching key is present. The link stays up throughout.
-    let days = || {
+    let expiry_days = || {
         let metrics = eu.metrics();
         metrics.sum("packetboat_certificate_expiry_seconds").unwrap() / 86_400.0
     };
-    let before = days();
-    let new = ours.sign("eu-new", &NAMES, 20);
-    std::fs::rename(&new.cert, format!("{dir}/eu.pem")).unwrap();
+    let old_expiry_days = expiry_days();
+    let renewal = our_ca.sign("eu-new", &NAMES, 20);
+    std::fs::rename(&renewal.cert, format!("{dir}/eu.pem")).unwrap();
     until(LIMIT, "a stale certificate", || {
         let stale = eu.metrics().sum("packetboat_certificate_stale");
         when(stale == Some(1.0), format!("{stale:?}"))
     });
-    assert!((days() - before).abs() < 1.0, "the metric shows the old certificate");
-    std::fs::rename(&new.key, format!("{dir}/eu.key")).unwrap();
+    assert!((expiry_days() - old_expiry_days).abs() < 1.0, "the metric shows the old certificate");
+
+    std::fs::rename(&renewal.key, format!("{dir}/eu.key")).unwrap();
     until(LIMIT, "the new certificate", || {
         let stale = eu.metrics().sum("packetboat_certificate_stale");
-        when(stale == Some(0.0) && days() > before + 5.0, format!("{stale:?}, {} days", days()))
+        when(
+            stale == Some(0.0) && expiry_days() > old_expiry_days + 5.0,
+            format!("{stale:?}, {} days", expiry_days()),
+        )
     });
+
     pair.sink.proxy().restore();
     pair.has_arrived(&points);
     pair.arrives(&Points::new("doors.b", 100, 1_000));
@@ -136,15 +146,17 @@ fn certificates_identify_nodes_and_can_be_replaced_while_a_link_is_up() {
 fn a_wrong_ca_file_is_named_and_can_be_replaced_while_the_agent_runs() {
     let pair = Pair::new("doors-ca");
     let dir = pair.dir().display().to_string();
-    let ours = Authority::new(pair.dir(), "ours");
-    let others = Authority::new(pair.dir(), "others");
-    ours.sign("us", &NAMES, 10);
-    ours.sign("eu", &NAMES, 10);
-    std::fs::copy(others.pem(), format!("{dir}/believed.pem")).unwrap();
-    let its = format!(
+    let our_ca = Authority::new(pair.dir(), "ours");
+    let other_ca = Authority::new(pair.dir(), "others");
+    our_ca.sign("us", &NAMES, 10);
+    our_ca.sign("eu", &NAMES, 10);
+    std::fs::copy(other_ca.pem(), format!("{dir}/believed.pem")).unwrap();
+
+    let us_settings = format!(
         "    forward: {{ to: eu, tls: {{ ca: {dir}/believed.pem, cert: {dir}/us.pem, key: {dir}/us.key }} }}\n"
     );
-    let (us, _eu) = pair.start(&its, "stomp+tls", NODE);
+    let (us, _eu) = pair.start(&us_settings, "stomp+tls", NODE);
+
     let points = Points::new("doors.c", 10, 100);
     plaintext(pair.graphite(), &points, points.all()).unwrap();
     until(LIMIT, "an error that names the file", || {
@@ -152,7 +164,8 @@ fn a_wrong_ca_file_is_named_and_can_be_replaced_while_the_agent_runs() {
         when(error.contains("believed.pem"), error)
     });
     assert_eq!(us.metrics().get("packetboat_link_up{to=\"eu\"}"), Some(0.0));
-    std::fs::copy(ours.pem(), format!("{dir}/believed.pem")).unwrap();
+
+    std::fs::copy(our_ca.pem(), format!("{dir}/believed.pem")).unwrap();
     pair.has_arrived(&points);
 }
 
@@ -161,18 +174,20 @@ fn a_wrong_passcode_is_reported_and_can_be_replaced_while_the_agent_runs() {
     let pair = Pair::new("doors-passcode");
     let dir = pair.dir().display().to_string();
     let hash = hash_of("correct horse");
-    let its = format!("    forward: {{ to: eu, login: us, passcode_file: {dir}/passcode }}\n");
+    let us_settings = format!("    forward: {{ to: eu, login: us, passcode_file: {dir}/passcode }}\n");
     std::fs::write(format!("{dir}/passcode"), "battery staple\n").unwrap();
     let users = format!(
         "      us: {{ passcode_hash: \"{hash}\", role: node, send: /queue/graphite, prefixes: doors. }}\n"
     );
-    let (us, eu) = pair.start(&its, "stomp", &users);
+    let (us, eu) = pair.start(&us_settings, "stomp", &users);
+
     let points = Points::new("doors.d", 10, 100);
     plaintext(pair.graphite(), &points, points.all()).unwrap();
     until(LIMIT, "a refused login", || {
         let error = last_error(&us);
         when(error.contains("wrong login or passcode"), error)
     });
+
     std::fs::write(format!("{dir}/passcode"), "correct horse\n").unwrap();
     pair.has_arrived(&points);
 
@@ -185,11 +200,11 @@ fn a_wrong_passcode_is_reported_and_can_be_replaced_while_the_agent_runs() {
     pair.arrives(&Points::new("doors.e", 10, 100));
 
     // An incorrect passcode is rejected, and no secret appears in a log or a status.
-    let Err(refused) = Stomp::connect(pair.stomp(), &[("login", "us"), ("passcode", "battery staple")])
+    let Err(rejection) = Stomp::connect(pair.stomp(), &[("login", "us"), ("passcode", "battery staple")])
     else {
         panic!("a wrong passcode is accepted");
     };
-    assert!(refused.to_string().contains("wrong login or passcode"), "{refused}");
+    assert!(rejection.to_string().contains("wrong login or passcode"), "{rejection}");
     for log in [us.log(), eu.log(), us.status().to_string(), eu.status().to_string()] {
         assert!(
             !log.contains("battery staple") && !log.contains("correct horse") && !log.contains(&hash),
@@ -199,14 +214,13 @@ fn a_wrong_passcode_is_reported_and_can_be_replaced_while_the_agent_runs() {
 }
 
 fn hash_of(passcode: &str) -> String {
-    use std::io::Write as _;
-    use std::process::{Command, Stdio};
     let mut child = Command::new(tests::packetboat::binary())
         .arg("passcode")
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .spawn()
         .unwrap();
+
     child.stdin.take().unwrap().write_all(format!("{passcode}\n").as_bytes()).unwrap();
     String::from_utf8(child.wait_with_output().unwrap().stdout).unwrap().trim().to_owned()
 }

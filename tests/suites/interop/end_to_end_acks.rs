@@ -48,9 +48,9 @@ struct AckedMesh {
 }
 
 impl AckedMesh {
-    /// Starts all nodes. `keys` are added to the broker's entry in the topology.
-    fn start(broker: &Broker, keys: &[&str]) -> Self {
-        Self::stopped(broker).launch(keys)
+    /// Starts all nodes. `settings` are added to the broker's entry in the topology.
+    fn start(broker: &Broker, settings: &[&str]) -> Self {
+        Self::stopped(broker).launch(settings)
     }
 
     fn stopped(broker: &Broker) -> Self {
@@ -68,21 +68,21 @@ impl AckedMesh {
         }
     }
 
-    fn launch(mut self, keys: &[&str]) -> Self {
+    fn launch(mut self, settings: &[&str]) -> Self {
         self.path.delay(Duration::from_millis(50));
-        let topology = self.write_topology("topology.yaml", keys);
+        let topology = self.write_topology("topology.yaml", settings);
         self.consumers = (0..2).map(|number| self.start_consumer(number, &binary(), &topology)).collect();
         self.sites = SITES.iter().map(|name| self.deployment.start_agent(name, &topology)).collect();
         self
     }
 
-    fn write_topology(&self, file: &str, keys: &[&str]) -> PathBuf {
+    fn write_topology(&self, file: &str, settings: &[&str]) -> PathBuf {
         // The reply queues are named after the mesh, and the broker may be shared.
         let mesh_name = self.queue[1..].replace(['/', '.'], "-");
         let mut topology = self.deployment.topology().mesh(&mesh_name).queue(&self.queue).broker(
             "eu",
             self.path.address(),
-            keys,
+            settings,
         );
 
         for name in SITES {
@@ -103,9 +103,11 @@ impl AckedMesh {
         self.deployment.start_consumer_binary(binary, CONSUMERS[number], topology)
     }
 
-    fn reload_sites(&mut self, keys: &[&str]) {
-        self.write_topology("topology.yaml", keys);
-        self.sites.iter_mut().for_each(reload);
+    fn reload_sites(&mut self, settings: &[&str]) {
+        self.write_topology("topology.yaml", settings);
+        for site in &mut self.sites {
+            reload(site);
+        }
     }
 
     /// Sends `count` points to each site.
@@ -119,37 +121,42 @@ impl AckedMesh {
 
     /// Waits for a condition while the sites keep accepting points.
     #[track_caller]
-    fn under_load(&mut self, what: &str, probe: impl Fn(&Self) -> Result<(), String>) {
-        until_every(Duration::from_millis(500), LIMIT, what, || {
+    fn under_load(&mut self, description: &str, probe: impl Fn(&Self) -> Result<(), String>) {
+        until_every(Duration::from_millis(500), LIMIT, description, || {
             self.send(50);
             probe(self)
         });
     }
 
     fn stop_consumers(&mut self) {
-        self.consumers.iter_mut().for_each(|consumer| assert!(consumer.terminate(LIMIT).success()));
+        for consumer in &mut self.consumers {
+            assert!(consumer.terminate(LIMIT).success());
+        }
     }
 
     fn restart_consumers(&mut self) {
-        self.consumers.iter_mut().for_each(Packetboat::restart);
-        self.consumers.iter_mut().for_each(Packetboat::answers);
+        for consumer in &mut self.consumers {
+            consumer.restart();
+        }
+        for consumer in &mut self.consumers {
+            consumer.answers();
+        }
     }
 
     /// Sends 20,000 points while there are no consumers. Returns how many of them are certainly in the queue.
     fn fill_queue(&mut self) -> f64 {
         self.send(10_000);
-        let unacknowledged =
-            |site: &Packetboat| site.metrics().sum("packetboat_unacknowledged_metrics").unwrap();
+
         for site in &self.sites {
             until(LIMIT, "a full window", || {
                 let status = site.status();
-                when(
-                    site.backlog("eu") == 0 || status["acks"]["paced_links"] == json!(["eu"]),
-                    status["acks"].to_string(),
-                )
+                let is_drained = site.backlog("eu") == 0;
+                let is_paced = status["acks"]["paced_links"] == json!(["eu"]);
+                when(is_drained || is_paced, status["acks"].to_string())
             });
         }
-        self.sites.iter().map(unacknowledged).sum()
+
+        self.sites.iter().map(|site| site.metrics().sum("packetboat_unacknowledged_metrics").unwrap()).sum()
     }
 
     /// Waits until the consumers have acknowledged everything.
@@ -169,23 +176,31 @@ impl AckedMesh {
         let text = std::fs::read_to_string(self.file("topology.yaml")).unwrap();
         assert!(text.contains(old), "{text}");
         self.deployment.scratch().write("topology.yaml", &text.replace(old, new));
-        self.sites.iter_mut().for_each(reload);
+
+        for site in &mut self.sites {
+            reload(site);
+        }
     }
 
     /// Waits until every consumer's watermarks have passed the present, and checks that they are not early.
     #[track_caller]
     fn completes(&mut self) {
-        let (began, sent) = (now_ms(), self.sent);
+        let start_ms = now_ms();
+        let sent_count = self.sent;
+
         self.under_load("complete watermarks", |mesh| {
-            let all = Vec::from_iter(
-                mesh.consumers.iter().flat_map(|it| it.status()["complete"].as_array().unwrap().clone()),
-            );
-            when(
-                all.len() >= 2 && all.iter().all(|it| it["until_ms"].as_i64() > Some(began)),
-                json!(all).to_string(),
-            )
+            let mut watermarks = Vec::new();
+            for consumer in &mesh.consumers {
+                watermarks.extend_from_slice(consumer.status()["complete"].as_array().unwrap());
+            }
+
+            let have_passed = watermarks
+                .iter()
+                .all(|watermark| watermark["until_ms"].as_i64().is_some_and(|until_ms| until_ms > start_ms));
+            when(watermarks.len() >= 2 && have_passed, json!(watermarks).to_string())
         });
-        assert_eq!(self.graphite.ledger().compare(&self.points, 0..sent).missing.len(), 0);
+
+        assert_eq!(self.graphite.ledger().compare(&self.points, 0..sent_count).missing.len(), 0);
     }
 
     /// Waits until Graphite has all points so far.
@@ -216,14 +231,15 @@ impl AckedMesh {
 
 fn reload(node: &mut Packetboat) {
     let reloads = |node: &Packetboat| node.log().matches("topology reloaded").count();
-    let before = reloads(node);
+    let previous_reloads = reloads(node);
+
     node.signal(Signal::HUP);
-    until(LIMIT, "the reload", || when(reloads(node) > before, node.log()));
+    until(LIMIT, "the reload", || when(reloads(node) > previous_reloads, node.log()));
 }
 
-fn has_problem(node: &Packetboat, words: &str) -> Result<(), String> {
+fn has_problem(node: &Packetboat, expected_text: &str) -> Result<(), String> {
     let problems = node.status()["problems"].to_string();
-    when(problems.contains(words), problems)
+    when(problems.contains(expected_text), problems)
 }
 
 fn survives_a_purge_an_expiry_and_an_empty_disk(kind: Kind) {
@@ -237,25 +253,27 @@ fn survives_a_purge_an_expiry_and_an_empty_disk(kind: Kind) {
 
     mesh.settles();
     mesh.stop_consumers();
-    let purged = mesh.fill_queue();
+    let purged_count = mesh.fill_queue();
     broker.purge(&mesh.queue);
+
     mesh.sites[0].kill();
     mesh.sites[0].restart();
     mesh.sites[0].ready();
     mesh.restart_consumers();
     mesh.delivers();
     let resent = mesh.resent();
-    assert!(resent >= purged.max(1000.0), "{resent} of {purged}");
+    assert!(resent >= purged_count.max(1000.0), "{resent} of {purged_count}");
 
     // RabbitMQ takes a duration, and the other brokers a time.
     mesh.settles();
     mesh.stop_consumers();
     mesh.reload_sites(&[ACKS, "headers: { send: { expiration: 0, expires: 1 } }"]);
-    let expired = mesh.fill_queue();
+    let expired_count = mesh.fill_queue();
+
     mesh.reload_sites(&[ACKS]);
     mesh.restart_consumers();
     mesh.delivers();
-    assert!(mesh.resent() >= resent + expired.max(1000.0), "{}", mesh.resent());
+    assert!(mesh.resent() >= resent + expired_count.max(1000.0), "{}", mesh.resent());
 
     // One consumer loses its disk too.
     mesh.stop_consumers();
@@ -263,11 +281,13 @@ fn survives_a_purge_an_expiry_and_an_empty_disk(kind: Kind) {
     broker.kill();
     broker.wipe();
     std::fs::remove_dir_all(mesh.file("c2")).unwrap();
+
     mesh.restart_consumers();
     broker.restart();
     mesh.delivers();
     mesh.completes();
     mesh.reports_no_loss();
+
     let drain = command(&["drain", "--dir", &mesh.file("us")]);
     assert!(text(&drain.stdout).contains("safe to shut down"), "{drain:?}");
     assert_eq!(mesh.sites[0].metrics().sum("packetboat_unacknowledged_metrics"), Some(0.0));
@@ -300,6 +320,7 @@ fn a_missing_permission_is_named_with_its_fix_and_blocks_no_metric() {
     let mut broker = Broker::start(Kind::RabbitMq);
     broker.control(&["set_permissions", LOGIN, "^acked", r"^(acked|amq\.default)", "^acked"]);
     let mut mesh = AckedMesh::start(&broker, &[ACKS]);
+
     let topology = mesh.file("topology.yaml");
     let check = |node| text(&command(&["topology", "check", &topology, "--node", node]).stdout);
     assert!(
@@ -319,6 +340,7 @@ fn a_missing_permission_is_named_with_its_fix_and_blocks_no_metric() {
     ]);
     mesh.completes();
     assert!(["us", "c1"].iter().all(|node| check(node).contains("ok     reply queue")), "{}", check("c1"));
+
     broker.control(&["set_permissions", LOGIN, "^acked", "^$", "^acked"]);
     assert!(check("c1").contains("FAULT  reply queue"), "{}", check("c1"));
 }
@@ -328,23 +350,31 @@ fn the_mode_changes_by_reload_and_a_consumer_can_retire_without_it() {
     let broker = Broker::shared(Kind::RabbitMq);
     let mut mesh = AckedMesh::start(&broker, &[]);
     mesh.completes();
-    for keys in [&[ACKS][..], &[]] {
-        mesh.reload_sites(keys);
+
+    for settings in [&[ACKS][..], &[]] {
+        mesh.reload_sites(settings);
         reload(&mut mesh.consumers[0]);
         mesh.completes();
         reload(&mut mesh.consumers[1]);
     }
     assert_eq!((mesh.resent(), mesh.duplicates()), (0.0, 0));
+
     mesh.delivers();
     assert!(mesh.consumers.remove(1).terminate(LIMIT).success());
-    let retired = now_ms();
+    let retired_ms = now_ms();
     mesh.completes();
     mesh.reports_no_loss();
-    let all: Value =
+
+    let mesh_status: Value =
         serde_json::from_slice(&command(&["status", "-t", &mesh.file("topology.yaml"), "--json"]).stdout)
             .unwrap();
-    let site = all["overview"]["nodes"].as_array().unwrap().iter().find(|node| node["name"] == "us").unwrap();
-    assert!(site["complete"][0]["until_ms"].as_i64() > Some(retired), "{site}");
+    let site = mesh_status["overview"]["nodes"]
+        .as_array()
+        .unwrap()
+        .iter()
+        .find(|node| node["name"] == "us")
+        .unwrap();
+    assert!(site["complete"][0]["until_ms"].as_i64() > Some(retired_ms), "{site}");
 }
 
 #[test]
@@ -352,10 +382,12 @@ fn the_mode_changes_by_reload_and_a_consumer_can_retire_without_it() {
 fn a_consumer_of_0_2_0_is_named_in_a_warning() {
     let broker = Broker::shared(Kind::RabbitMq);
     let mut mesh = AckedMesh::start(&broker, &[ACKS]);
+
     mesh.consumers[1].kill();
     assert!(command(&["spool", "downgrade", "--dir", &mesh.file("c2")]).status.success());
     mesh.consumers[1] =
         mesh.start_consumer(1, &programs::released("7ddb9be"), &mesh.write_topology("old.yaml", &[]));
+
     mesh.under_load("the warning", |mesh| {
         has_problem(&mesh.sites[0], "no acknowledgements are arriving from c2")
     });
@@ -378,19 +410,25 @@ fn spool_move_includes_the_unacknowledged_batches() {
         mesh.graphite.address()
     );
     mesh.edit_topology(link, &links);
+
     mesh.send(100);
-    mesh.sites.iter().for_each(|site| drained(site, "eu"));
+    for site in &mesh.sites {
+        drained(site, "eu");
+    }
     mesh.path.leave();
     assert!(mesh.sites[0].terminate(LIMIT).success());
+
     for dir in ["us", "asia"].map(|site| mesh.file(site)) {
         let spool = |words: &[&str]| command(&[&["spool"], words, &["--dir", &dir]].concat());
         assert!(!spool(&["move", "--from", "eu", "--to", "typo"]).status.success());
         let status = text(&spool(&["status"]).stdout);
         let row = status.lines().find(|row| row.starts_with("eu ")).unwrap();
         assert_eq!(row.split_whitespace().skip(5).collect::<Vec<_>>(), ["0", "0", "0", "100"], "{status}");
+
         assert!(spool(&["move", "--from", "eu", "--to", "direct"]).status.success());
         assert!(spool(&["verify"]).status.success());
     }
+
     mesh.sites[0].restart();
     mesh.sites[0].ready();
     mesh.delivers();

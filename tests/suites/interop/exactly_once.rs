@@ -57,22 +57,32 @@ fn forwarded_lines_arrive_exactly_once() {
     rounds(Transfer::Forwarded, Kind::ActiveMq, short_or_full(10, 100));
 }
 
-fn rounds(transfer: Transfer, broker: Kind, wanted: usize) {
-    let mut random = seeded();
+fn rounds(transfer: Transfer, broker: Kind, required_rounds: usize) {
+    let mut rng = seeded();
     let mut mesh = AgentPipeline::new(transfer, broker);
     let sizes = mesh.undisturbed(&Points::new("once.undisturbed", NAMES, POINTS));
-    let (mut round, mut in_time) = (0, 0);
-    while in_time < wanted {
-        assert!(round < 2 * wanted, "only {in_time} of {round} rounds were disturbed in time");
-        let failing = [FailingPart::Sender, FailingPart::Receiver, FailingPart::Link][random.usize(..3)];
-        let (direction, size) = sizes[random.usize(..2)];
-        let moment = random.u64(..size);
-        let points = Points::new(&format!("once.r{round}"), NAMES, POINTS);
-        let was_in_time = mesh.round(&points, failing, direction, moment);
-        println!(
-            "round {round}: {failing:?} after {moment} of {size} bytes {direction:?}, in time: {was_in_time}"
+
+    let mut round = 0;
+    let mut disturbed_rounds = 0;
+    while disturbed_rounds < required_rounds {
+        assert!(
+            round < 2 * required_rounds,
+            "only {disturbed_rounds} of {round} rounds were disturbed in time"
         );
-        in_time += usize::from(was_in_time);
+
+        let failing = [FailingPart::Sender, FailingPart::Receiver, FailingPart::Link][rng.usize(..3)];
+        let (direction, size) = sizes[rng.usize(..2)];
+        let byte_offset = rng.u64(..size);
+        let points = Points::new(&format!("once.r{round}"), NAMES, POINTS);
+
+        let was_in_time = mesh.round(&points, failing, direction, byte_offset);
+        println!(
+            "round {round}: {failing:?} after {byte_offset} of {size} bytes {direction:?}, in time: {was_in_time}"
+        );
+
+        if was_in_time {
+            disturbed_rounds += 1;
+        }
         round += 1;
     }
 }
@@ -175,53 +185,65 @@ impl AgentPipeline {
     fn undisturbed(&self, points: &Points) -> [(Direction, u64); 2] {
         let directions = [Direction::Up, Direction::Down];
         self.fill(points);
+
         let before = directions.map(|direction| self.link.bytes(direction));
         self.link.restore();
         self.crosses();
         let after = directions.map(|direction| self.link.bytes(direction));
+
         self.arrives(points);
-        std::array::from_fn(|which| (directions[which], after[which] - before[which]))
+        std::array::from_fn(|index| (directions[index], after[index] - before[index]))
     }
 
     /// Fails and restores `failing` while the points cross the link. Returns whether they were still in transit. If
     /// not, the round proves nothing.
-    fn round(&mut self, points: &Points, failing: FailingPart, direction: Direction, moment: u64) -> bool {
+    fn round(
+        &mut self,
+        points: &Points,
+        failing: FailingPart,
+        direction: Direction,
+        byte_offset: u64,
+    ) -> bool {
         self.fill(points);
         self.link.restore();
         match failing {
-            FailingPart::Link => self.link.cut_after_bytes(direction, moment),
-            FailingPart::Sender | FailingPart::Receiver => self.link.hold_after_bytes(direction, moment),
+            FailingPart::Link => self.link.cut_after_bytes(direction, byte_offset),
+            FailingPart::Sender | FailingPart::Receiver => self.link.hold_after_bytes(direction, byte_offset),
         }
-        let has_come = || self.link.is_cut() || self.link.is_held();
+
+        let has_triggered = || self.link.is_cut() || self.link.is_held();
         until(LIMIT, "the chosen number of bytes", || {
-            when(has_come() || self.waiting() == 0, self.link.bytes(direction))
+            when(has_triggered() || self.waiting() == 0, self.link.bytes(direction))
         });
-        let in_time = has_come();
-        let dead = match failing {
+        let was_in_time = has_triggered();
+
+        let victim = match failing {
             FailingPart::Sender => Some(&mut self.sender),
             FailingPart::Receiver => Some(&mut self.receiver),
             FailingPart::Link => None,
         };
-        if let Some(dead) = dead {
-            dead.kill();
+        if let Some(victim) = victim {
+            victim.kill();
             self.link.reset_all();
-            dead.restart();
-            dead.ready();
+            victim.restart();
+            victim.ready();
         }
+
         self.link.restore();
         self.crosses();
         self.arrives(points);
-        in_time
+        was_in_time
     }
 
     /// Cuts the receiver's upstream, and gives all points to the sender while the link is held.
     fn fill(&self, points: &Points) {
         self.upstream.cut();
         self.link.hold();
+
         let others = Points::new("others", 10, 100);
         for part in 0..PARTS {
-            let part = POINTS / PARTS * part..POINTS / PARTS * (part + 1);
-            plaintext(self.deployment.node("sender").graphite(), points, part).unwrap();
+            let numbers = POINTS / PARTS * part..POINTS / PARTS * (part + 1);
+            plaintext(self.deployment.node("sender").graphite(), points, numbers).unwrap();
             if self.transfer == Transfer::Forwarded {
                 plaintext(self.deployment.node("sender").graphite(), &others, others.all()).unwrap();
             }
@@ -241,15 +263,17 @@ impl AgentPipeline {
     /// reach the sink, with no duplicates from this or an earlier round.
     fn arrives(&self, points: &Points) {
         self.check_the_receiver(points);
+
         self.upstream.restore();
-        let compare = || self.sink.ledger().compare(points, points.all());
         until(LIMIT, "all lines at the end", || {
             when(self.sink.ledger().distinct() >= points.count(), self.receiver.backlog("eu"))
         });
         until(LIMIT, "an empty receiver", || {
             when(self.receiver.backlog("eu") == 0, self.receiver.backlog("eu"))
         });
-        assert_eq!((compare(), self.sink.ledger().bad()), (Comparison::default(), Vec::new()));
+
+        assert_eq!(self.sink.ledger().compare(points, points.all()), Comparison::default());
+        assert_eq!(self.sink.ledger().bad(), [""; 0]);
         self.sink.ledger().forget();
     }
 
@@ -259,21 +283,25 @@ impl AgentPipeline {
         let export = command(&["spool", "export", "--numbers", "--dir", dir]);
         assert!(export.status.success(), "{}", String::from_utf8_lossy(&export.stderr));
         let text = String::from_utf8(export.stdout).unwrap();
-        let mut closed: HashSet<&str> = HashSet::new();
+
+        let mut batch_ids: HashSet<&str> = HashSet::new();
         let mut lines: HashSet<&str> = HashSet::new();
-        let mut last = "";
-        for exported in text.lines() {
-            let mut columns = exported.split('\t');
-            let (number, _queue, line) =
-                (columns.next().unwrap(), columns.next().unwrap(), columns.next().unwrap());
-            if number != last {
-                assert!(closed.insert(number), "batch {number} is there twice");
-                last = number;
+        let mut previous_id = "";
+        for row in text.lines() {
+            let mut columns = row.split('\t');
+            let batch_id = columns.next().unwrap();
+            let _queue = columns.next().unwrap();
+            let line = columns.next().unwrap();
+
+            if batch_id != previous_id {
+                assert!(batch_ids.insert(batch_id), "batch {batch_id} is there twice");
+                previous_id = batch_id;
             }
             assert!(lines.insert(line), "{line} is there twice");
-            assert!(number.starts_with("sender:"), "{number} keeps its origin");
+            assert!(batch_id.starts_with("sender:"), "{batch_id} keeps its origin");
         }
-        assert_eq!(lines.len(), points.count(), "{} batches", closed.len());
+
+        assert_eq!(lines.len(), points.count(), "{} batches", batch_ids.len());
         assert!(
             points.lines(points.all()).lines().all(|line| lines.contains(line)),
             "the lines are those sent"

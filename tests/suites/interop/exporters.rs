@@ -20,6 +20,7 @@ fn start(program: &str, arguments: &[&str], address: SocketAddr, scratch: &Scrat
     let mut exporter = Process::command(program);
     exporter.args(arguments).arg(format!("--web.listen-address={address}"));
     let exporter = Process::spawn(program, &mut exporter, &scratch.path().join("exporter.log"));
+
     until(LIMIT, "the exporter to listen", || TcpStream::connect(address));
     exporter
 }
@@ -30,19 +31,23 @@ fn stores(agent: &OpenAgent, line: &str) {
 
 #[test]
 fn an_exporter_may_ask_for_a_login() {
-    let (scratch, port) = (Scratch::new("login"), Port::free());
-    let (at, passcode) = (port.address(), scratch.write("passcode", "sea-mail\n"));
+    let scratch = Scratch::new("login");
+    let port = Port::free();
+    let address = port.address();
+    let passcode = scratch.write("passcode", "sea-mail\n");
     let users = scratch.write("web.yaml", &format!("basic_auth_users: {{ web: '{HASH}' }}"));
     let arguments =
         ["--collector.disable-defaults", "--collector.time", "--web.config.file", users.to_str().unwrap()];
-    let _exporter = start("prometheus-node-exporter", &arguments, at, &scratch);
+    let _exporter = start("prometheus-node-exporter", &arguments, address, &scratch);
+
     let poll = format!(
-        "poll: [{{ prometheus: '{at}', login: web, passcode_file: {} }}, {{ prometheus: '{at}/metrics?anonymous' }}]",
+        "poll: [{{ prometheus: '{address}', login: web, passcode_file: {} }}, {{ prometheus: '{address}/metrics?anonymous' }}]",
         passcode.display()
     );
     let agent = OpenAgent::start(scratch, &[&poll]);
-    stores(&agent, &format!("node_time_seconds;instance={at} "));
-    stores(&agent, &format!("up;instance={at}/metrics?anonymous 0 "));
+
+    stores(&agent, &format!("node_time_seconds;instance={address} "));
+    stores(&agent, &format!("up;instance={address}/metrics?anonymous 0 "));
     until(LIMIT, "the remedy", || {
         when(agent.problems().contains("'login' and 'passcode_file'"), agent.problems())
     });
@@ -51,50 +56,62 @@ fn an_exporter_may_ask_for_a_login() {
 /// The target accepts connections but never responds. The agent passes its scrape timeout to the exporter.
 #[test]
 fn a_probe_of_a_dead_target_reports_the_target() {
-    let (scratch, port, dead) =
-        (Scratch::new("probe"), Port::free(), TcpListener::bind("127.0.0.1:0").unwrap());
-    let (at, modules) =
-        (port.address(), scratch.write("blackbox.yaml", "modules: { http_2xx: { prober: http } }"));
-    let _exporter =
-        start("prometheus-blackbox-exporter", &["--config.file", modules.to_str().unwrap()], at, &scratch);
+    let scratch = Scratch::new("probe");
+    let port = Port::free();
+    let dead_target = TcpListener::bind("127.0.0.1:0").unwrap();
+    let address = port.address();
+    let modules = scratch.write("blackbox.yaml", "modules: { http_2xx: { prober: http } }");
+    let _exporter = start(
+        "prometheus-blackbox-exporter",
+        &["--config.file", modules.to_str().unwrap()],
+        address,
+        &scratch,
+    );
+
     let poll = format!(
-        "poll: {{ prometheus: '{at}/probe?target=http://{}/', every: 10s }}",
-        dead.local_addr().unwrap()
+        "poll: {{ prometheus: '{address}/probe?target=http://{}/', every: 10s }}",
+        dead_target.local_addr().unwrap()
     );
     let agent = OpenAgent::start(scratch, &[&poll]);
-    stores(&agent, &format!("probe_success;instance={at} 0 "));
-    stores(&agent, &format!("up;instance={at} 1 "));
+    stores(&agent, &format!("probe_success;instance={address} 0 "));
+    stores(&agent, &format!("up;instance={address} 1 "));
 
-    let text =
-        format!("mesh: m\nagents: {{ a: {{ poll: {{ prometheus: '{at}/probe?module=typo&target=x' }} }} }}");
+    let text = format!(
+        "mesh: m\nagents: {{ a: {{ poll: {{ prometheus: '{address}/probe?module=typo&target=x' }} }} }}"
+    );
     let topology = agent.scratch().write("typo.yaml", &text);
-    let checked = command(&["topology", "check", topology.to_str().unwrap(), "--node", "a"]);
+    let output = command(&["topology", "check", topology.to_str().unwrap(), "--node", "a"]);
     assert!(
-        tests::packetboat::text(&checked.stdout).contains("400 Bad Request: \"Unknown module"),
-        "{checked:?}"
+        tests::packetboat::text(&output.stdout).contains("400 Bad Request: \"Unknown module"),
+        "{output:?}"
     );
 }
 
 /// Simulates an endpoint that is served by a Windows script and requires a bearer token.
 #[test]
 fn a_page_with_a_mark_and_latin1_is_read_and_the_line_is_named() {
-    let (scratch, listener) = (Scratch::new("page"), TcpListener::bind("127.0.0.1:0").unwrap());
-    let (at, token) = (listener.local_addr().unwrap(), scratch.write("token", "\u{feff}sea-mail \r\n"));
-    let poll = format!("poll: {{ prometheus: '{at}', passcode_file: {}, every: 1h }}", token.display());
+    let scratch = Scratch::new("page");
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let address = listener.local_addr().unwrap();
+    let token = scratch.write("token", "\u{feff}sea-mail \r\n");
+    let poll = format!("poll: {{ prometheus: '{address}', passcode_file: {}, every: 1h }}", token.display());
     let agent = OpenAgent::start(scratch, &[&poll]);
+
     let (mut client, _) = listener.accept().unwrap();
     let head: Vec<String> =
-        BufReader::new(&client).lines().map(Result::unwrap).take_while(|it| !it.is_empty()).collect();
+        BufReader::new(&client).lines().map(Result::unwrap).take_while(|line| !line.is_empty()).collect();
     assert!(head.contains(&"authorization: Bearer sea-mail".to_owned()), "{head:?}");
+
     client
         .write_all(
             b"HTTP/1.0 200 OK\r\n\r\n\xef\xbb\xbfa 1\r\nb{l=\"caf\xe9\"} 2\r\nc{user=\"domain\\anna\"} 3",
         )
         .unwrap();
     drop(client);
-    stores(&agent, &format!("a;instance={at} 1 "));
-    stores(&agent, &format!("c;instance={at};user=domain\\anna 3 "));
-    stores(&agent, &format!("up;instance={at} 1 "));
+
+    stores(&agent, &format!("a;instance={address} 1 "));
+    stores(&agent, &format!("c;instance={address};user=domain\\anna 3 "));
+    stores(&agent, &format!("up;instance={address} 1 "));
     until(LIMIT, "the line", || {
         when(agent.problems().contains("line 2 of the response is not UTF-8"), agent.problems())
     });

@@ -7,6 +7,7 @@ use std::sync::mpsc;
 use std::time::Duration;
 
 use tests::clients::load::{StompLoad, plaintext, plaintext_across};
+use tests::deployment::Deployment;
 use tests::deployment::node::{NodeFixture, drained};
 use tests::deployment::single_agent::AgentFixture;
 use tests::mocks::graphite::Sink;
@@ -15,7 +16,7 @@ use tests::packetboat::Packetboat;
 use tests::points::Points;
 use tests::ports::Port;
 use tests::scratch::Scratch;
-use tests::servers::broker::{Broker, Kind, failover_entry, fresh_queue, passcode_file, topology_entry};
+use tests::servers::broker::{Broker, Kind, failover_entry, fresh_queue, passcode_file};
 use tests::short_or_full;
 use tests::wait::{until, when};
 
@@ -33,11 +34,11 @@ fn accepted(agent: &Packetboat) -> f64 {
     agent.metrics().sum("packetboat_accepted_metrics_total").unwrap_or_default()
 }
 
-/// Checks that all points are at the sink, with at most `copies_max` duplicates.
-fn check(sink: &Sink, points: &Points, copies_max: u64) {
+/// Checks that all points are at the sink, with at most `max_duplicates` duplicates.
+fn check(sink: &Sink, points: &Points, max_duplicates: u64) {
     let comparison = sink.ledger().compare(points, points.all());
     assert_eq!((comparison.missing.len(), comparison.altered.len()), (0, 0));
-    assert!(comparison.duplicates <= copies_max, "{} copies of {copies_max}", comparison.duplicates);
+    assert!(comparison.duplicates <= max_duplicates, "{} copies of {max_duplicates}", comparison.duplicates);
     assert_eq!(sink.ledger().bad(), [""; 0]);
 }
 
@@ -57,16 +58,21 @@ struct Pair {
 }
 
 impl Pair {
-    /// `more` contains additional agents for the topology.
-    fn new(scratch: Scratch, more: &str) -> Self {
-        let (sink, stations) = (Sink::alone(), ["a", "b"].map(NodeFixture::new));
+    /// `extra_agents` contains additional agents for the topology.
+    fn new(scratch: Scratch, extra_agents: &str) -> Self {
+        let sink = Sink::alone();
+        let fixtures = ["a", "b"].map(NodeFixture::new);
         sink.proxy().leave();
+
         let entries: String =
-            stations.iter().map(|station| station.entry(&scratch, &[&forward_to(&sink)])).collect();
-        let topology = scratch
-            .write("topology.yaml", &format!("mesh: test\nself_metrics: off\nagents:\n{entries}{more}"));
-        let [a, b] = stations.each_ref().map(|station| station.start(&topology, &scratch));
-        Self { a, b, topology, stations, sink, scratch }
+            fixtures.iter().map(|fixture| fixture.entry(&scratch, &[&forward_to(&sink)])).collect();
+        let topology = scratch.write(
+            "topology.yaml",
+            &format!("mesh: test\nself_metrics: off\nagents:\n{entries}{extra_agents}"),
+        );
+
+        let [a, b] = fixtures.each_ref().map(|fixture| fixture.start(&topology, &scratch));
+        Self { a, b, topology, stations: fixtures, sink, scratch }
     }
 
     /// Brings the sink back, and waits until both agents are drained.
@@ -85,38 +91,46 @@ fn restart(agent: &mut Packetboat) {
 #[test]
 fn producers_with_a_failover_list_survive_the_loss_of_either_agent() {
     const PRODUCERS: usize = 3;
+
     let load = StompLoad { destination: "/queue/graphite".to_owned(), lines_per_send: 20, window: 50 };
     let mut pair = Pair::new(Scratch::new("producers"), "");
     let count = short_or_full(40_000, 400_000);
     let points: Vec<Points> =
         (0..PRODUCERS).map(|number| Points::new(&format!("pair.p{number}"), NAMES, count)).collect();
     let [a, b] = pair.stations.each_ref().map(NodeFixture::stomp);
-    let mut losses = [0; PRODUCERS];
+
+    let mut failovers = [0; PRODUCERS];
     for (victim, addresses, first) in [(&mut pair.a, [a, b], 0), (&mut pair.b, [b, a], count / 2)] {
-        let (progress, is_killed) = (AtomicUsize::new(0), AtomicBool::new(false));
-        let produce = |points: &Points, losses: &mut usize| {
-            let (last_part, end) = (first + count / 8 * 3, first + count / 2);
-            *losses += load.run_over(&addresses, points, first..last_part, &progress);
+        let progress = AtomicUsize::new(0);
+        let is_killed = AtomicBool::new(false);
+        let produce = |points: &Points, failovers: &mut usize| {
+            let last_part = first + count / 8 * 3;
+            let end = first + count / 2;
+            *failovers += load.run_over(&addresses, points, first..last_part, &progress);
+
             until(LIMIT, "the kill", || when(is_killed.load(Ordering::SeqCst), "not yet"));
-            let dials_in_vain = load.run_over(&addresses, points, last_part..end, &progress);
-            assert_eq!(dials_in_vain, 1, "the other agent takes the rest");
+            let failed_connects = load.run_over(&addresses, points, last_part..end, &progress);
+            assert_eq!(failed_connects, 1, "the other agent takes the rest");
         };
+
         std::thread::scope(|scope| {
-            for (points, losses) in points.iter().zip(&mut losses) {
-                scope.spawn(move || produce(points, losses));
+            for (points, failovers) in points.iter().zip(&mut failovers) {
+                scope.spawn(move || produce(points, failovers));
             }
+
             until(LIMIT, "a load", || {
-                let receipted = progress.load(Ordering::SeqCst);
-                when(receipted >= PRODUCERS * count / 10, receipted)
+                let confirmed_count = progress.load(Ordering::SeqCst);
+                when(confirmed_count >= PRODUCERS * count / 10, confirmed_count)
             });
             victim.kill();
             is_killed.store(true, Ordering::SeqCst);
         });
         restart(victim);
     }
+
     pair.deliver();
-    for (points, losses) in points.iter().zip(losses) {
-        check(&pair.sink, points, (losses * load.lines_per_send * load.window) as u64);
+    for (points, failovers) in points.iter().zip(failovers) {
+        check(&pair.sink, points, (failovers * load.lines_per_send * load.window) as u64);
     }
 }
 
@@ -135,13 +149,16 @@ fn an_agent_returns_to_the_first_of_two_upstream_agents_where_that_is_preferred(
 /// accepted the rest.
 fn one_of_two_upstreams_is_lost(prefer_first: bool) {
     const LATER: usize = 1_000;
-    let (scratch, station) = (Scratch::new("upstreams"), NodeFixture::new("us"));
-    let entry = station
+
+    let scratch = Scratch::new("upstreams");
+    let fixture = NodeFixture::new("us");
+    let entry = fixture
         .entry(&scratch, &[&format!("forward: {{ name: pair, to: [a, b], prefer_first: {prefer_first} }}")]);
     let mut pair = Pair::new(scratch, &entry);
-    let mut us = station.start(&pair.topology, &pair.scratch);
+    let mut us = fixture.start(&pair.topology, &pair.scratch);
+
     let points = Points::bulky("upstreams", NAMES, short_or_full(20_000, 100_000));
-    plaintext_across(station.graphite(), &points, || {
+    plaintext_across(fixture.graphite(), &points, || {
         wait_for_accepted(&pair.a, points.count() / 5);
         pair.a.kill();
     })
@@ -155,13 +172,15 @@ fn one_of_two_upstreams_is_lost(prefer_first: bool) {
             when(us.log().contains("the first endpoint has recovered; failing back to it"), us.log())
         });
     }
-    let later = Points::new("later", NAMES, LATER);
-    plaintext(station.graphite(), &later, later.all()).unwrap();
+
+    let later_points = Points::new("later", NAMES, LATER);
+    plaintext(fixture.graphite(), &later_points, later_points.all()).unwrap();
     drained(&us, "pair");
     assert_eq!(accepted(&pair.a), if prefer_first { LATER as f64 } else { 0.0 });
+
     pair.deliver();
     check(&pair.sink, &points, WINDOW_LINES_MAX);
-    check(&pair.sink, &later, 0);
+    check(&pair.sink, &later_points, 0);
     assert!(us.terminate(LIMIT).success());
 }
 
@@ -186,34 +205,37 @@ fn an_agent_survives_the_loss_of_one_of_two_activemq_brokers() {
 /// broker under load, and restarts it once the second has accepted the rest.
 fn one_of_two_brokers_is_lost(kinds: [Kind; 2]) {
     let mut brokers = kinds.map(Broker::launch);
-    brokers.iter_mut().for_each(Broker::ready);
-    let (scratch, sink) = (Scratch::new("brokers"), Sink::alone());
-    let (us_station, eu_station) = (NodeFixture::new("us"), NodeFixture::new("eu"));
-    let passcode_file = passcode_file(&scratch);
+    for broker in &mut brokers {
+        broker.ready();
+    }
+
+    let deployment = Deployment::new("brokers", &["us", "eu"]);
+    let sink = Sink::alone();
     let [first, second] = brokers.each_ref().map(Broker::address);
-    let entries = [
-        topology_entry("first", first, &passcode_file),
-        topology_entry("second", second, &passcode_file),
-        failover_entry("pair", &[first, second], &passcode_file),
-    ];
-    let text = format!(
-        "mesh: test\nself_metrics: off\nqueue: {}\nbrokers:\n{}agents:\n{}{}",
-        fresh_queue("pair"),
-        entries.concat(),
-        us_station.entry(&scratch, &["forward: { to: pair }"]),
-        eu_station.entry(&scratch, &["collect: [first, second]", &forward_to(&sink)]),
-    );
-    let topology = scratch.write("topology.yaml", &text);
-    let mut eu = eu_station.start(&topology, &scratch);
+    let topology = deployment
+        .topology()
+        .queue(&fresh_queue("pair"))
+        .broker("first", first, &[])
+        .broker("second", second, &[])
+        .custom_brokers(&failover_entry("pair", &[first, second], &passcode_file(deployment.scratch())))
+        .agent("us", &["forward: { to: pair }"])
+        .agent("eu", &["collect: [first, second]", &forward_to(&sink)])
+        .write();
+
+    let mut eu = deployment.start_agent("eu", &topology);
     // RabbitMQ may be unresponsive for a few seconds after startup. `us` would then start with the second broker.
     until(LIMIT, "a subscription to the first broker", || {
         let status = eu.status();
-        let mut links = status["links"].as_array().into_iter().flatten();
-        when(links.any(|link| link["name"] == "first" && link["state"] == "up"), status.to_string())
+        let Some(links) = status["links"].as_array() else {
+            return Err(status.to_string());
+        };
+        let is_subscribed = links.iter().any(|link| link["name"] == "first" && link["state"] == "up");
+        when(is_subscribed, status.to_string())
     });
-    let mut us = us_station.start(&topology, &scratch);
+    let mut us = deployment.start_agent("us", &topology);
+
     let points = Points::bulky("brokers", NAMES, short_or_full(20_000, 100_000));
-    plaintext_across(us_station.graphite(), &points, || {
+    plaintext_across(deployment.node("us").graphite(), &points, || {
         wait_for_accepted(&eu, points.count() / 5);
         brokers[0].kill();
     })
@@ -223,12 +245,14 @@ fn one_of_two_brokers_is_lost(kinds: [Kind; 2]) {
         us.metrics().sum("packetboat_link_reconnects_total") >= Some(1.0),
         "the second upstream took the rest"
     );
+
     brokers[0].restart();
     until(LIMIT, "all points at the sink", || {
         let distinct = sink.ledger().distinct();
         when(distinct == points.count(), distinct)
     });
     drained(&eu, "sink");
+
     check(&sink, &points, WINDOW_LINES_MAX + PREFETCH_LINES_MAX);
     assert!(us.terminate(LIMIT).success());
     assert!(eu.terminate(LIMIT).success());
@@ -241,13 +265,16 @@ fn an_upstream_that_takes_no_messages_is_skipped() {
     let fixture = AgentFixture::new("refusing-first");
     let first = Upstream::new(|frame| if frame.command == "SEND" { Answer::Close } else { Answer::Yes });
     let second = Upstream::willing();
+
     let topology = fixture.topology_with(&format!("dir: {}", fixture.spool().display()), "to: eu");
     let text = std::fs::read_to_string(&topology).unwrap();
     let urls = format!("\"stomp://{}\", \"stomp://{}\"", first.address(), second.address());
     std::fs::write(&topology, format!("{text}brokers:\n  eu: {{ urls: [{urls}] }}\n")).unwrap();
     let _agent = fixture.agent(&topology);
+
     let points = Points::new("refused", NAMES, 1_000);
     plaintext(fixture.graphite(), &points, points.all()).unwrap();
+
     until(LIMIT, "all lines at the second endpoint", || {
         let distinct = second.ledger().distinct();
         when(distinct == points.count(), distinct)
@@ -268,17 +295,24 @@ fn acknowledgements_fail_over_from_a_broker_that_keeps_closing_the_session() {
 fn acknowledgements_fail_over_after(failure: Answer) {
     let has_confirmed = AtomicBool::new(false);
     let first = Upstream::new(move |frame| {
-        let fails = frame.command == "SEND" && has_confirmed.swap(true, Ordering::SeqCst);
-        if fails { failure.clone() } else { Answer::Yes }
+        if frame.command != "SEND" {
+            return Answer::Yes;
+        }
+        let had_confirmed = has_confirmed.swap(true, Ordering::SeqCst);
+        if had_confirmed { failure.clone() } else { Answer::Yes }
     });
-    let (sent, destinations) = mpsc::sync_channel(1);
+
+    let (destination_sender, destinations) = mpsc::sync_channel(1);
     let second = Upstream::new(move |frame| {
         if frame.command == "SEND" {
-            sent.try_send(frame.header("destination").unwrap().to_owned()).ok();
+            destination_sender.try_send(frame.header("destination").unwrap().to_owned()).ok();
         }
         Answer::Yes
     });
-    let (scratch, sink, http) = (Scratch::new("reply-failover"), Sink::alone(), Port::free());
+
+    let scratch = Scratch::new("reply-failover");
+    let sink = Sink::alone();
+    let http = Port::free();
     let text = format!(
         "mesh: test\nbrokers:\n  eu: {{ urls: ['stomp://{}', 'stomp://{}'], acks: end-to-end }}\nagents:\n{}\
          consumers:\n  c: {{ from: eu, graphite: ['{}'], listen: {{ http: '{}' }} }}\n",
@@ -290,5 +324,6 @@ fn acknowledgements_fail_over_after(failure: Answer) {
     );
     let _consumer =
         Packetboat::consumer("c", &scratch.write("topology.yaml", &text), http.address(), &scratch);
+
     assert_eq!(destinations.recv_timeout(LIMIT).unwrap(), "/queue/packetboat.acks.test.us");
 }

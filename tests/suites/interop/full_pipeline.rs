@@ -36,16 +36,17 @@ fn every_point_arrives(kind: Kind) {
     let mut mesh = WholeMesh::over(kind, "");
     let points = Points::new(&format!("mesh.{kind}"), NAMES, POINTS);
 
-    let by_the_cut = cut_the_link_in_a_frame(&mesh, &points);
-    let by_the_agent = kill_the_agent_with_a_window_in_flight(&mut mesh);
-    let by_the_consumer = kill_a_consumer_with_its_prefetch_in_flight(&mut mesh, &points);
+    let in_flight_at_cut = cut_the_link_in_a_frame(&mesh, &points);
+    let in_flight_at_agent_kill = kill_the_agent_with_a_window_in_flight(&mut mesh);
+    let in_flight_at_consumer_kill = kill_a_consumer_with_its_prefetch_in_flight(&mut mesh, &points);
 
     until(LIMIT, "every point at the sink", || {
         let distinct = mesh.ledger.distinct();
         when(distinct == POINTS, distinct)
     });
     mesh.drained();
-    check_the_ledger(&mesh, &points, [by_the_cut, by_the_agent, by_the_consumer]);
+
+    check_the_ledger(&mesh, &points, [in_flight_at_cut, in_flight_at_agent_kill, in_flight_at_consumer_kill]);
     check_the_window(&mesh);
     check_counters(&mesh);
     until(LIMIT, "every value in whisper", || {
@@ -58,51 +59,61 @@ fn every_point_arrives(kind: Kind) {
 /// Returns the number of lines that had crossed the link without a receipt. The agent keeps running, so it has every
 /// receipt that got through.
 fn cut_the_link_in_a_frame(mesh: &WholeMesh, points: &Points) -> u64 {
-    let (first_half, third_quarter) = (0..POINTS / 2, POINTS / 2..POINTS / 4 * 3);
+    let first_half = 0..POINTS / 2;
+    let third_quarter = POINTS / 2..POINTS / 4 * 3;
+
     mesh.link.cut_after(points.lines(0..POINTS / 8).len() as u64 + 7);
     let load = StompLoad { destination: mesh.queue.clone(), lines_per_send: 100, window: 200 };
-    let receipted =
+    let outcome =
         load.run(Stomp::connect(mesh.stomp(), &[]), points, first_half.clone(), &AtomicUsize::new(0));
-    assert!(receipted.broken.is_none(), "{receipted:?}");
-    assert_eq!(receipted.numbers().count(), first_half.len());
+    assert!(outcome.broken.is_none(), "{outcome:?}");
+    assert_eq!(outcome.numbers().count(), first_half.len());
     until(LIMIT, "the cut", || when(mesh.link.is_cut(), mesh.link.bytes_up()));
 
     plaintext(mesh.graphite(), points, third_quarter).unwrap();
     outage(short_or_full(Duration::from_secs(4), Duration::from_secs(30)));
     assert!(mesh.backlog() >= (POINTS / 4) as f64, "the backlog holds at least the lines of the outage");
     assert!(mesh.ledger.distinct() < POINTS / 2, "a cut link passes nothing");
+
     ended_sessions(mesh).iter().map(|session| session.open.lines).sum()
 }
 
 /// Waits until every session on the link has closed. The backlog and the fresh metrics use separate sessions.
 fn ended_sessions(mesh: &WholeMesh) -> Vec<EndedSession> {
     until(LIMIT, "the end of all sessions", || {
-        let (ended, begun) = (mesh.flight.ended(), mesh.link.accepted());
-        when(ended.len() as u64 == begun, format!("{} of {begun}", ended.len())).map(|()| ended)
+        let sessions = mesh.flight.ended();
+        let opened_count = mesh.link.accepted();
+        if sessions.len() as u64 == opened_count {
+            Ok(sessions)
+        } else {
+            Err(format!("{} of {opened_count}", sessions.len()))
+        }
     })
 }
 
 /// The test needs an outage of this length. It does not wait for an event.
-fn outage(length: Duration) {
+fn outage(duration: Duration) {
     #[expect(clippy::disallowed_methods, reason = "the link is to be down for so long in real time")]
-    std::thread::sleep(length);
+    std::thread::sleep(duration);
 }
 
 /// Holds the link while SENDs are in flight, and kills the agent. Some SENDs have reached the broker, but
 /// their receipts never arrive. Returns the number of lines that the agent may send again: lines without a
 /// receipt, and lines whose receipt came so late that the agent may not have deleted them yet.
 fn kill_the_agent_with_a_window_in_flight(mesh: &mut WholeMesh) -> u64 {
-    let before = mesh.flight.ended().len();
+    let earlier_sessions = mesh.flight.ended().len();
     mesh.link.restore();
     mesh.link.hold_after(200_000);
     until(LIMIT, "a window in flight", || when(mesh.link.is_held(), mesh.link.bytes_up()));
+
     mesh.agent.kill();
     // Data that the proxy held back still reaches the broker.
     mesh.link.restore();
-    let ended = ended_sessions(mesh).split_off(before);
+    let sessions = ended_sessions(mesh).split_off(earlier_sessions);
+
     mesh.agent.restart();
     mesh.agent.ready();
-    ended.iter().map(|session| session.open.lines + session.late.lines).sum()
+    sessions.iter().map(|session| session.open.lines + session.late.lines).sum()
 }
 
 /// Holds the first consumer's connections to carbon until its prefetch is full, and kills the consumer. The
@@ -113,6 +124,7 @@ fn kill_a_consumer_with_its_prefetch_in_flight(mesh: &mut WholeMesh, points: &Po
         let delivered = mesh.delivered();
         when(delivered.iter().all(|&metrics| metrics > 0.0), format!("{delivered:?}"))
     });
+
     mesh.ways[0].hold_after(50_000);
     plaintext(mesh.graphite(), points, POINTS / 4 * 3..POINTS).unwrap();
     until(LIMIT, "a prefetch in flight", || when(mesh.ways[0].is_held(), mesh.ways[0].bytes_up()));
@@ -120,10 +132,12 @@ fn kill_a_consumer_with_its_prefetch_in_flight(mesh: &mut WholeMesh, points: &Po
         let lines = mesh.ways[0].just_confirmed_lines();
         when(lines == 0, lines)
     });
+
     mesh.consumers[0].kill();
     let unconfirmed = mesh.ways[0].unconfirmed_lines();
     mesh.ways[0].reset_all();
     mesh.ways[0].restore();
+
     mesh.consumers[0].restart();
     mesh.consumers[0].answers();
     unconfirmed
@@ -134,29 +148,33 @@ fn kill_a_consumer_with_its_prefetch_in_flight(mesh: &mut WholeMesh, points: &Po
 fn check_the_ledger(mesh: &WholeMesh, points: &Points, in_flight: [u64; 3]) {
     let ledger = &mesh.ledger;
     let comparison = ledger.compare(points, points.all());
-    let copies = comparison.duplicates;
-    println!("{} lines at the sink, {copies} of them copies; in flight were {in_flight:?}", ledger.lines());
+    let duplicates = comparison.duplicates;
+    println!(
+        "{} lines at the sink, {duplicates} of them copies; in flight were {in_flight:?}",
+        ledger.lines()
+    );
+
     assert_eq!(comparison.missing, [0; 0]);
     assert_eq!(comparison.altered, [0; 0]);
     assert_eq!(comparison.strangers, 0);
     assert_eq!(ledger.bad(), [""; 0]);
-    assert!(copies <= in_flight.iter().sum(), "{copies} copies, but in flight were {in_flight:?}");
+    assert!(duplicates <= in_flight.iter().sum(), "{duplicates} copies, but in flight were {in_flight:?}");
 }
 
 /// Checks that the link never had more in flight than its window allows. The last batch may begin below the
 /// limit and end above it.
 fn check_the_window(mesh: &WholeMesh) {
-    let widest = mesh.flight.widest();
-    println!("at most on the link at a time: {widest:?}");
-    assert!(widest.bytes < (WINDOW_BYTES + BATCH_RAW_BYTES_MAX) as u64, "{widest:?}");
+    let peak = mesh.flight.widest();
+    println!("at most on the link at a time: {peak:?}");
+    assert!(peak.bytes < (WINDOW_BYTES + BATCH_RAW_BYTES_MAX) as u64, "{peak:?}");
 }
 
 /// Checks the agent's self-metrics.
 fn check_counters(mesh: &WholeMesh) {
-    let agent = mesh.agent.metrics();
-    assert_eq!(agent.get("packetboat_link_up{to=\"eu\"}"), Some(1.0));
-    assert_eq!(agent.sum("packetboat_dropped_metrics_total").unwrap_or(0.0), 0.0);
-    assert_eq!(agent.sum("packetboat_rejected_metrics_total").unwrap_or(0.0), 0.0);
+    let metrics = mesh.agent.metrics();
+    assert_eq!(metrics.get("packetboat_link_up{to=\"eu\"}"), Some(1.0));
+    assert_eq!(metrics.sum("packetboat_dropped_metrics_total").unwrap_or(0.0), 0.0);
+    assert_eq!(metrics.sum("packetboat_rejected_metrics_total").unwrap_or(0.0), 0.0);
 }
 
 #[test]
@@ -165,14 +183,20 @@ fn compressed_bodies_reach_carbon_over_each_broker() {
     for kind in Kind::all() {
         let mesh = WholeMesh::over(kind, "encoding: zstd");
         let points = Points::new(&format!("zstd.{kind}"), 500, 20_000);
+
         plaintext(mesh.graphite(), &points, points.all()).unwrap();
         until(LIMIT, "every value in whisper", || {
             let missing = mesh.carbon.whisper().missing(&points, points.all());
             when(missing.is_empty(), format!("{} missing", missing.len()))
         });
+
         let comparison = mesh.ledger.compare(&points, points.all());
         assert_eq!(comparison.duplicates, 0, "nothing broke, so nothing comes twice");
-        let raw = points.lines(points.all()).len() as u64;
-        assert!(mesh.link.bytes_up() < raw / 2, "{} of {raw} bytes on the link", mesh.link.bytes_up());
+        let raw_bytes = points.lines(points.all()).len() as u64;
+        assert!(
+            mesh.link.bytes_up() < raw_bytes / 2,
+            "{} of {raw_bytes} bytes on the link",
+            mesh.link.bytes_up()
+        );
     }
 }

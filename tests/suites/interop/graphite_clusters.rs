@@ -3,9 +3,9 @@
 
 #![expect(clippy::print_stdout, reason = "the numbers of a run are worth reading when it passes, too")]
 
-use std::net::SocketAddr;
 use std::time::Duration;
 
+use tests::deployment::Deployment;
 use tests::deployment::node::{NodeFixture, drained};
 use tests::packetboat::Packetboat;
 use tests::points::now_seconds;
@@ -41,14 +41,17 @@ impl Cluster {
         Self { shards: Shards::on(hosts), instances, hash, replicas }
     }
 
-    /// Lists the shards, separated by `between`, with `mark` before each instance name.
-    fn list(&self, mark: char, between: &str) -> String {
-        let shard = |(address, instance): (&SocketAddr, &str)| match instance {
-            "" => address.to_string(),
-            _ => format!("{address}{mark}{instance}"),
-        };
-        let shards = self.shards.addresses().iter().zip(self.instances.split(','));
-        shards.map(shard).collect::<Vec<_>>().join(between)
+    /// Lists the shards, with `instance_prefix` before each instance name.
+    fn list(&self, instance_prefix: char, separator: &str) -> String {
+        let mut shards = Vec::new();
+        for (address, instance) in self.shards.addresses().iter().zip(self.instances.split(',')) {
+            if instance.is_empty() {
+                shards.push(address.to_string());
+            } else {
+                shards.push(format!("{address}{instance_prefix}{instance}"));
+            }
+        }
+        shards.join(separator)
     }
 
     fn is_like_carbon_relay(&self, is_diverse: bool) {
@@ -59,21 +62,23 @@ impl Cluster {
             self.replicas,
             if is_diverse { "" } else { "DIVERSE_REPLICAS = False" }
         );
-        let keys = if is_diverse { "" } else { "diverse_replicas: false" };
-        self.is_like(&Relay::carbon(&settings, ""), keys, "größe.温度");
+        let ring_settings = if is_diverse { "" } else { "diverse_replicas: false" };
+        self.is_like(&Relay::carbon(&settings, ""), ring_settings, "größe.温度");
     }
 
     fn is_like_carbon_c_relay(&self) {
-        let (hash, replicas, list) = (self.hash, self.replicas, self.list('=', " "));
+        let Self { hash, replicas, .. } = self;
+        let list = self.list('=', " ");
         let text = format!("cluster all {hash} replication {replicas} {list};\nmatch * send to all;\n");
+
         // On other architectures, C's `char` is unsigned.
         let word = if cfg!(target_arch = "x86_64") { "größe.温度" } else { "size" };
         self.is_like(&Relay::c(&text, "öß温度"), "relay: carbon-c-relay", word);
     }
 
     /// Sends the same names through the relay and through an agent. Some names are tagged, and some contain `word`.
-    fn is_like(&self, relay: &Relay, keys: &str, word: &str) {
-        let names = short_or_full(5_000, 100_000);
+    fn is_like(&self, relay: &Relay, ring_settings: &str, word: &str) {
+        let name_count = short_or_full(5_000, 100_000);
         let now = now_seconds();
         let line = |number: usize| match number % 10 {
             0 => format!("disk.used;rack=r{};host=web{number} 1 {now}\n", number % 7),
@@ -81,25 +86,34 @@ impl Cluster {
             2 => format!("room.{number};city=Zürich 1 {now}\n"),
             _ => format!("servers.web-{}.cpu{}.load 1 {now}\n", number / 10, number % 10),
         };
-        let lines: String = (0..names).map(line).collect();
+        let lines: String = (0..name_count).map(line).collect();
+
         send(relay.address(), &lines);
-        let wanted = self.shards.take(names * self.replicas);
+        let expected = self.shards.take(name_count * self.replicas);
 
-        let (scratch, fixture) = (Scratch::new("ring"), NodeFixture::new("edge"));
-        let (hash, replicas, list) = (self.hash, self.replicas, self.list(':', ", "));
+        let deployment = Deployment::new("ring", &["edge"]);
+        let Self { hash, replicas, .. } = self;
+        let list = self.list(':', ", ");
         let link = format!(
-            "forward: {{ graphite: {{ ring: [{list}], hash: {hash}, replicas: {replicas}, {keys} }} }}"
+            "forward: {{ graphite: {{ ring: [{list}], hash: {hash}, replicas: {replicas}, {ring_settings} }} }}"
         );
-        let text = format!("mesh: m\nself_metrics: off\nagents:\n{}", fixture.entry(&scratch, &[&link]));
-        let _agent = fixture.start(&scratch.write("topology.yaml", &text), &scratch);
-        send(fixture.graphite(), &lines);
-        let found = self.shards.take(names * self.replicas);
+        let topology = deployment.topology().mesh("m").agent("edge", &[&link]).write();
+        let _agent = deployment.start_agent("edge", &topology);
 
-        assert_eq!((wanted.len(), found.len()), (names, names));
-        let other: Vec<_> = wanted.iter().zip(&found).filter(|(wanted, found)| wanted != found).collect();
-        assert!(other.is_empty(), "{link}: {} names differ, such as {:?}", other.len(), other[0]);
+        send(deployment.node("edge").graphite(), &lines);
+        let actual = self.shards.take(name_count * self.replicas);
+
+        assert_eq!((expected.len(), actual.len()), (name_count, name_count));
+        let differences: Vec<_> =
+            expected.iter().zip(&actual).filter(|(expected, actual)| expected != actual).collect();
+        assert!(
+            differences.is_empty(),
+            "{link}: {} names differ, such as {:?}",
+            differences.len(),
+            differences[0]
+        );
         println!(
-            "{names} names have the same stores: {hash}, {replicas} replicas, instances {}, {keys}",
+            "{name_count} names have the same stores: {hash}, {replicas} replicas, instances {}, {ring_settings}",
             self.instances
         );
     }
@@ -156,12 +170,16 @@ fn become_equal(model: &[Carbon], seconds: usize, clusters: &[[Carbon; 3]], cach
         let count: usize = model.iter().map(points).sum();
         when(count == 2 * SERIES * seconds, count)
     });
+
     for (number, cluster) in clusters.iter().enumerate() {
         for &cache in caches {
-            let wanted = model[cache].whisper().all();
-            assert!(wanted.len() > SERIES / 3, "each cache has its share");
+            let expected = model[cache].whisper().all();
+            assert!(expected.len() > SERIES / 3, "each cache has its share");
             until(LIMIT, &format!("equal files in cache {cache} of cluster {number}"), || {
-                when(cluster[cache].whisper().all() == wanted, format!("{} points", points(&cluster[cache])))
+                when(
+                    cluster[cache].whisper().all() == expected,
+                    format!("{} points", points(&cluster[cache])),
+                )
             });
         }
     }
@@ -177,20 +195,23 @@ fn a_cache_that_was_away_gets_the_files_of_a_cluster_without_the_outage() {
     let settings = "RELAY_METHOD = consistent-hashing\nREPLICATION_FACTOR = 2\nDIVERSE_REPLICAS = False";
     let relay = Relay::carbon(&format!("{settings}\nDESTINATIONS = {}", ring(&model).join(", ")), "");
 
-    let (scratch, edge, http) = (Scratch::new("cluster"), NodeFixture::new("edge"), Port::free());
-    let [of_link, of_consumer] = clusters.each_ref().map(|caches| {
+    let scratch = Scratch::new("cluster");
+    let edge = NodeFixture::new("edge");
+    let http = Port::free();
+    let [link_ring, consumer_ring] = clusters.each_ref().map(|caches| {
         format!("graphite: {{ ring: [{}], replicas: 2, diverse_replicas: false }}", ring(caches).join(", "))
     });
     let text = format!(
         "mesh: m\nself_metrics: off\nqueue: {}\nbrokers:\n{}agents:\n{}consumers:\n  \
-         writer: {{ from: mq, {of_consumer}, listen: {{ http: \"{}\" }}, spool: {{ dir: {} }} }}\n",
+         writer: {{ from: mq, {consumer_ring}, listen: {{ http: \"{}\" }}, spool: {{ dir: {} }} }}\n",
         fresh_queue("cluster"),
         topology_entry("mq", broker.address(), &passcode_file(&scratch)),
-        edge.entry(&scratch, &[&format!("forward: [{{ to: mq }}, {{ {of_link} }}]")]),
+        edge.entry(&scratch, &[&format!("forward: [{{ to: mq }}, {{ {link_ring} }}]")]),
         http.address(),
         scratch.path().join("writer").display(),
     );
     let topology = scratch.write("topology.yaml", &text);
+
     let nodes = [
         edge.start(&topology, &scratch),
         Packetboat::consumer("writer", &topology, http.address(), &scratch),
@@ -198,39 +219,42 @@ fn a_cache_that_was_away_gets_the_files_of_a_cluster_without_the_outage() {
     let links = clusters.each_ref().map(|caches| format!("graphite:{}", ring(caches)[AWAY]));
 
     // Each series has one point per second, sent in real time.
-    let (start, mut sent) = (now_seconds(), 0);
+    let start = now_seconds();
+    let mut seconds_sent = 0;
     let mut send_for = |seconds: usize| {
-        for (second, time) in (0_u32..).zip(start..).skip(sent).take(seconds) {
+        for (second, time) in (0_u32..).zip(start..).skip(seconds_sent).take(seconds) {
             until(LIMIT, "the next second", || when(now_seconds() >= time, time));
             let line = |series| format!("servers.web{series}.load {second}.{series:02} {time}\n");
             let lines: String = (0..SERIES).map(line).collect();
             send(relay.address(), &lines);
             send(edge.graphite(), &lines);
         }
-        sent += seconds;
-        sent
+        seconds_sent += seconds;
+        seconds_sent
     };
+
     become_equal(&model, send_for(2), &clusters, &[0, 1, 2]);
     for ((cluster, node), link) in clusters.iter_mut().zip(&nodes).zip(&links) {
         drained(node, link);
         cluster[AWAY].stop();
     }
 
-    let outage = short_or_full(3, 600);
-    become_equal(&model, send_for(outage), &clusters, &[0, 2]);
-    let missed = points(&model[AWAY]) - points(&clusters[0][AWAY]);
-    assert!(missed > 0);
+    let outage_seconds = short_or_full(3, 600);
+    become_equal(&model, send_for(outage_seconds), &clusters, &[0, 2]);
+    let missed_points = points(&model[AWAY]) - points(&clusters[0][AWAY]);
+    assert!(missed_points > 0);
+
     for ((cluster, node), link) in clusters.iter_mut().zip(&nodes).zip(&links) {
         until(LIMIT, "the missed points in the backlog of the store", || {
             let backlog = node.backlog(link);
-            when(usize::try_from(backlog) == Ok(missed), backlog)
+            when(usize::try_from(backlog) == Ok(missed_points), backlog)
         });
         cluster[AWAY].restart();
     }
 
     become_equal(&model, send_for(2), &clusters, &[0, 1, 2]);
-    let all: usize = model.iter().map(points).sum();
+    let total_points: usize = model.iter().map(points).sum();
     println!(
-        "{all} points are equal in three clusters; {missed} of them waited for a cache, for up to {outage} s"
+        "{total_points} points are equal in three clusters; {missed_points} of them waited for a cache, for up to {outage_seconds} s"
     );
 }

@@ -6,7 +6,7 @@ use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::time::Duration;
 
 use tests::clients::load::send;
-use tests::deployment::node::NodeFixture;
+use tests::deployment::Deployment;
 use tests::deployment::running_agent::Edge;
 use tests::points::now_seconds;
 use tests::scratch::Scratch;
@@ -31,27 +31,31 @@ fn every_receiver_gets_every_number() {
     let carbon = Carbon::start();
     let databases: Vec<Database> = victorias().map(Database::start).collect();
     let receivers = databases.iter().map(Database::graphite).chain([carbon.address()]).enumerate();
-    let links: Vec<String> =
-        receivers.map(|(number, to)| format!("{{ name: l{number}, to: \"graphite://{to}\" }}")).collect();
+    let links: Vec<String> = receivers
+        .map(|(number, address)| format!("{{ name: l{number}, to: \"graphite://{address}\" }}"))
+        .collect();
     let edge = Edge::start(Scratch::new("numbers"), "", &format!("[{}]", links.join(", ")));
 
     let time = now_seconds() - MINUTE;
-    let text = numbers.iter().enumerate().fold(String::new(), |mut text, (metric, number)| {
-        writeln!(text, "number.m{metric} {number} {time}.").unwrap();
-        text
-    });
-    send(edge.graphite(), &text);
+    let mut text = String::new();
     for (metric, number) in numbers.iter().enumerate() {
-        let (name, expected) = (format!("number.m{metric}"), number.parse::<f64>().ok());
+        writeln!(text, "number.m{metric} {number} {time}.").unwrap();
+    }
+    send(edge.graphite(), &text);
+
+    for (metric, number) in numbers.iter().enumerate() {
+        let name = format!("number.m{metric}");
+        let expected = number.parse::<f64>().ok();
+
         until(LIMIT, &format!("{number} in carbon"), || {
-            let found = carbon.whisper().value(&name, time);
-            when(found == expected, format!("{found:?}"))
+            let actual = carbon.whisper().value(&name, time);
+            when(actual == expected, format!("{actual:?}"))
         });
         for database in &databases {
             until(LIMIT, &format!("{number} in {}", database.kind()), || {
-                let found =
+                let actual =
                     database.samples().get(&name).and_then(|samples| samples.get(&(time * 1000)).copied());
-                when(found == expected, format!("{found:?}"))
+                when(actual == expected, format!("{actual:?}"))
             });
         }
     }
@@ -62,15 +66,17 @@ fn every_receiver_gets_every_number() {
 #[test]
 fn carbon_keeps_a_backlog_of_new_metrics_with_the_settings_of_the_manual() {
     let missing_with = |settings: &str| {
-        let folder = Scratch::new("whisper");
-        let carbon = Carbon::start_packaged(folder.path(), settings);
+        let dir = Scratch::new("whisper");
+        let carbon = Carbon::start_packaged(dir.path(), settings);
         let edge = Edge::before_graphite(carbon.address());
+
         let points = new_metrics("new", 150);
         send(edge.graphite(), &lines(&points));
         edge.drained();
         written_after(&carbon, &edge, &points);
         missing(&carbon.whisper(), &points)
     };
+
     assert_eq!(missing_with(&settings_of_manual()), 0);
     let missing = missing_with("");
     assert!(missing > 0, "the settings of the manual are no longer needed");
@@ -86,32 +92,37 @@ fn victoriametrics_keeps_lines_through_bad_ones_and_a_restart() {
         let edge = Edge::before_graphite(database.graphite());
         let points = new_metrics("kept", 20);
         let (first, rest) = points.split_at(20);
+
         send(edge.graphite(), &format!("tag;none 1 {}\n{}", first[0].1, lines(first)));
         edge.drained();
+
         database.stop();
         send(edge.graphite(), &lines(rest));
         database.start_again();
         edge.drained();
+
         until(LIMIT, "every value", || {
             let samples = database.samples();
-            let is_there = |(name, time, value): &&(String, i64, f64)| {
+            let is_stored = |(name, time, value): &&(String, i64, f64)| {
                 samples.get(name).and_then(|samples| samples.get(&(time * 1000))) == Some(value)
             };
-            let there = points.iter().filter(is_there).count();
-            when(there == points.len(), format!("{there} of {} in {kind}", points.len()))
+            let stored_count = points.iter().filter(is_stored).count();
+            when(stored_count == points.len(), format!("{stored_count} of {} in {kind}", points.len()))
         });
     }
 }
 
 /// Waits until carbon has written or dropped these points, by sending another value that it writes after them.
 fn written_after(carbon: &Carbon, edge: &Edge, points: &[(String, i64, f64)]) {
-    let written = || points.iter().find(|(name, time, _)| carbon.whisper().value(name, *time).is_some());
-    let (name, ..) = until(LIMIT, "a file", || written().ok_or("none"));
+    let find_written_point =
+        || points.iter().find(|(name, time, _)| carbon.whisper().value(name, *time).is_some());
+    let (name, ..) = until(LIMIT, "a file", || find_written_point().ok_or("none"));
+
     let time = now_seconds() / MINUTE * MINUTE;
     send(edge.graphite(), &format!("{name} 8 {time}\n"));
     until(LIMIT, "a later value", || {
-        let found = carbon.whisper().value(name, time);
-        when(found == Some(8.0), format!("{found:?}"))
+        let actual = carbon.whisper().value(name, time);
+        when(actual == Some(8.0), format!("{actual:?}"))
     });
 }
 
@@ -121,9 +132,10 @@ const PAGE: &str = "disk{name=\"my disk\",path=\"~a;b=\\\"c\\\"\\n%20|é\",empty
 /// A remote write database receives the original labels, and Graphite receivers get valid tags.
 #[test]
 fn the_labels_of_an_exporter_arrive() {
-    let (scratch, agent) = (Scratch::new("labels"), NodeFixture::new("edge"));
+    let deployment = Deployment::new("labels", &["edge"]);
     let databases = [Kind::Prometheus, Kind::VictoriaMetrics, Kind::VictoriaMetrics].map(Database::start);
     let exporter = exporter();
+
     let forward = format!(
         "forward: [{{ name: a, to: \"prometheus+http://{}\" }}, {{ name: b, to: \"prometheus+http://{}\" }}, \
          {{ name: c, to: \"graphite://{}\" }}]",
@@ -132,9 +144,9 @@ fn the_labels_of_an_exporter_arrive() {
         databases[2].graphite()
     );
     let poll = format!("poll: {{ prometheus: \"{exporter}\", every: 10s }}");
-    let text =
-        format!("mesh: test\nself_metrics: off\nagents:\n{}", agent.entry(&scratch, &[&forward, &poll]));
-    let _edge = agent.start(&scratch.write("topology.yaml", &text), &scratch);
+    let topology = deployment.topology().agent("edge", &[&forward, &poll]).write();
+    let _edge = deployment.start_agent("edge", &topology);
+
     let labels = format!("disk;instance={exporter};name=my disk;path=~a;b=\"c\"\n%20|é");
     let tags = format!("disk;exported_name=my_disk;instance={exporter};path=_a_b=\"c\"_%20|é");
     for (database, expected) in databases.iter().zip([&labels, &labels, &tags]) {
@@ -149,17 +161,26 @@ fn the_labels_of_an_exporter_arrive() {
 fn exporter() -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();
+
     std::thread::spawn(move || {
         for client in listener.incoming() {
-            let answer = |mut client: TcpStream| {
-                let request = BufReader::new(&client).lines().map_while(Result::ok);
-                request.take_while(|line| !line.is_empty()).for_each(drop);
-                let head =
-                    format!("HTTP/1.1 200 OK\r\ncontent-length: {}\r\nconnection: close\r\n\r\n", PAGE.len());
-                client.write_all((head + PAGE).as_bytes())
+            let Ok(client) = client else {
+                continue;
             };
-            client.and_then(answer).ok();
+            respond_to_scrape(client).ok();
         }
     });
     address
+}
+
+fn respond_to_scrape(mut client: TcpStream) -> std::io::Result<()> {
+    // Skip the request headers.
+    for line in BufReader::new(&client).lines().map_while(Result::ok) {
+        if line.is_empty() {
+            break;
+        }
+    }
+
+    let head = format!("HTTP/1.1 200 OK\r\ncontent-length: {}\r\nconnection: close\r\n\r\n", PAGE.len());
+    client.write_all((head + PAGE).as_bytes())
 }

@@ -38,11 +38,11 @@ fn drain_one(broker: &Broker, queue: &str) -> Frame {
     consumer.ack(&message).unwrap();
     consumer.disconnect().unwrap();
 
-    let mut late = broker.connect();
-    late.subscribe(queue, 10).unwrap();
-    late.socket().set_read_timeout(Some(Duration::from_millis(500))).unwrap();
-    let nothing = late.message().unwrap_err();
-    assert_eq!(nothing.kind(), ErrorKind::WouldBlock, "an acknowledged message came again: {nothing}");
+    let mut second_consumer = broker.connect();
+    second_consumer.subscribe(queue, 10).unwrap();
+    second_consumer.socket().set_read_timeout(Some(Duration::from_millis(500))).unwrap();
+    let error = second_consumer.message().unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::WouldBlock, "an acknowledged message came again: {error}");
     message
 }
 
@@ -51,8 +51,8 @@ fn drain_one(broker: &Broker, queue: &str) -> Frame {
 fn every_broker_refuses_a_wrong_passcode_and_takes_a_guest() {
     for kind in Kind::all() {
         let broker = Broker::shared(kind);
-        let wrong = Stomp::connect(broker.address(), &[("login", LOGIN), ("passcode", "wrong")]);
-        assert!(wrong.is_err(), "{kind} took a wrong passcode");
+        let login_result = Stomp::connect(broker.address(), &[("login", LOGIN), ("passcode", "wrong")]);
+        assert!(login_result.is_err(), "{kind} took a wrong passcode");
         Stomp::connect(broker.address(), &[]).unwrap();
     }
 }
@@ -82,19 +82,22 @@ fn artemis_keeps_a_receipted_message_over_kill_and_stop() {
 fn keeps_a_receipted_message_over_kill_and_stop(kind: Kind) {
     let mut broker = Broker::start(kind);
     let queue = fresh_queue("instruments");
+
     // Each kind of shutdown uses its own message.
-    for (how, end) in [("kill -9", Broker::kill as fn(&mut Broker)), ("its stop", Broker::stop)] {
-        broker.connect().send(&queue, how.as_bytes()).unwrap();
+    for (method, shut_down) in [("kill -9", Broker::kill as fn(&mut Broker)), ("its stop", Broker::stop)] {
+        broker.connect().send(&queue, method.as_bytes()).unwrap();
         broker.has_on_disk(&queue);
-        end(&mut broker);
-        assert!(TcpStream::connect(broker.address()).is_err(), "{kind} listens after {how}");
+
+        shut_down(&mut broker);
+        assert!(TcpStream::connect(broker.address()).is_err(), "{kind} listens after {method}");
+
         broker.restart();
         // RabbitMQ accepts connections before it has recovered its queues. During that time, a new subscription
         // receives nothing, and a stop may lose a message.
         if matches!(kind, Kind::RabbitMq | Kind::RabbitMq4) {
             broker.control(&["await_startup"]);
         }
-        assert_eq!(drain_one(&broker, &queue).text(), how);
+        assert_eq!(drain_one(&broker, &queue).text(), method);
     }
 }
 
@@ -105,13 +108,18 @@ fn the_load_counts_only_receipted_points_when_its_broker_dies() {
     let points = Points::new("instruments.receipts", 10, 10_000);
     let progress = AtomicUsize::new(0);
     let load = StompLoad { destination: fresh_queue("instruments"), lines_per_send: 10, window: 20 };
+
     link.cut_after(points.lines(0..4_000).len() as u64);
     let session = Stomp::connect(link.address(), &[]);
-    let receipted = load.run(session, &points, points.all(), &progress);
-    assert!(receipted.broken.is_some(), "the cut was not noticed");
-    let taken = receipted.numbers().count();
-    assert!((1..4_000).contains(&taken), "{taken} of about 3,000 points receipted before the cut");
-    assert_eq!(progress.into_inner(), taken);
+    let outcome = load.run(session, &points, points.all(), &progress);
+
+    assert!(outcome.broken.is_some(), "the cut was not noticed");
+    let confirmed_count = outcome.numbers().count();
+    assert!(
+        (1..4_000).contains(&confirmed_count),
+        "{confirmed_count} of about 3,000 points receipted before the cut"
+    );
+    assert_eq!(progress.into_inner(), confirmed_count);
 }
 
 // Graphite.
@@ -138,6 +146,7 @@ fn carbon_writes_and_whisper_reads_back() {
         let missing = carbon.whisper().missing(&points, points.all());
         when(missing.is_empty(), format!("{} missing", missing.len()))
     });
+
     carbon.stop();
     assert!(TcpStream::connect(carbon.address()).is_err(), "carbon listens after its stop");
 }
@@ -152,17 +161,20 @@ fn the_whisper_reader_agrees_with_whisper_fetch() {
         when(missing.is_empty(), format!("{} missing", missing.len()))
     });
     carbon.stop();
-    let (first, last) = (points.point(0), points.point(59));
-    let fetched = Command::new("/usr/bin/python3")
+
+    let first = points.point(0);
+    let last = points.point(59);
+    let output = Command::new("/usr/bin/python3")
         .arg("/usr/bin/whisper-fetch")
         .args([format!("--from={}", first.timestamp - 1), format!("--until={}", last.timestamp)])
         .arg(carbon.whisper().file(&first.name))
         .output()
         .unwrap();
+
     let expected: String = points
         .all()
-        .map(|i| points.point(i))
-        .map(|p| format!("{}\t{}.000000\n", p.timestamp, p.value))
+        .map(|number| points.point(number))
+        .map(|point| format!("{}\t{}.000000\n", point.timestamp, point.value))
         .collect();
-    assert_eq!(String::from_utf8(fetched.stdout).unwrap(), expected);
+    assert_eq!(String::from_utf8(output.stdout).unwrap(), expected);
 }

@@ -25,15 +25,15 @@ struct PostAgent {
 }
 
 impl PostAgent {
-    /// `rest` contains extra topology keys for the agent.
-    fn start(rest: &[&str]) -> Self {
+    /// `extra_settings` contains extra topology keys for the agent.
+    fn start(extra_settings: &[&str]) -> Self {
         let deployment = Deployment::new("post", &["edge"]);
         let sink = Sink::alone();
         let post = Port::free();
 
         let entry = deployment.agent_entry("edge").listen("post", post.address());
         let forward = forward_to_graphite("graphite", sink.address());
-        let settings = [&[forward.as_str()], rest].concat();
+        let settings = [&[forward.as_str()], extra_settings].concat();
         let topology =
             deployment.topology().setting("queues: [/queue/billing]").custom_agent(&entry, &settings).write();
 
@@ -47,8 +47,9 @@ impl PostAgent {
         curl.args(arguments).arg(format!("http://{}{path}", self.post.address()));
         let mut curl = curl.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
         curl.stdin.take().unwrap().write_all(body).unwrap();
-        let answer = String::from_utf8(curl.wait_with_output().unwrap().stdout).unwrap();
-        let (text, status) = answer.split_at(answer.len() - 3);
+
+        let response = String::from_utf8(curl.wait_with_output().unwrap().stdout).unwrap();
+        let (text, status) = response.split_at(response.len() - 3);
         (status.parse().unwrap(), text.to_owned())
     }
 }
@@ -71,23 +72,28 @@ fn posted_lines_are_on_disk_once_they_are_answered() {
     fixture.sink.proxy().leave();
     let lines: String = (0..100_000).map(|number| format!("m{number} {number} 1700000000\n")).collect();
     let accepted = |count| (200, format!("{count} metrics accepted\n"));
+
     assert_eq!(fixture.curl("/", &[], lines.as_bytes()), accepted(100_000));
     assert_eq!(fixture.curl("/", &[], b"last 1"), accepted(1), "curl -d removes line ends");
+
     let gzip = compressed("gzip", lines.as_bytes());
     assert_eq!(fixture.curl("/", &["-H", "Content-Encoding: gzip"], &gzip), accepted(100_000));
-    let two = [compressed("gzip", b"first 1\n"), compressed("gzip", b"second 2\n")].concat();
+    let concatenated_gzip = [compressed("gzip", b"first 1\n"), compressed("gzip", b"second 2\n")].concat();
     assert_eq!(
-        fixture.curl("/", &["-H", "Content-Encoding: gzip"], &two),
+        fixture.curl("/", &["-H", "Content-Encoding: gzip"], &concatenated_gzip),
         accepted(2),
         "as `cat *.gz` makes it"
     );
+
     let zstd = zstd::encode_all(lines.as_bytes(), 1).unwrap();
     assert_eq!(fixture.curl("/queue/graphite", &["-H", "Content-Encoding: zstd"], &zstd), accepted(100_000));
+
     fixture.edge.signal(Signal::KILL);
     fixture.edge.wait(LIMIT);
     fixture.sink.proxy().restore();
     fixture.edge.restart();
     fixture.edge.ready();
+
     drained(&fixture.edge, "graphite");
     until(LIMIT, "all lines", || {
         let count = fixture.edge.metrics().sum("packetboat_forwarded_metrics_total");
@@ -99,6 +105,7 @@ fn posted_lines_are_on_disk_once_they_are_answered() {
 fn the_response_reports_lines_over_the_cardinality_limit() {
     let fixture = PostAgent::start(&["limits: { series_per_client: 2 }"]);
     let rejected = "2 lines rejected: new series over `limits.series_per_client`\n";
+
     assert_eq!(
         fixture.curl("/", &[], b"a 1\nb 1\nc 1\nd 1\n"),
         (200, format!("2 metrics accepted\n{rejected}"))
@@ -109,12 +116,14 @@ fn the_response_reports_lines_over_the_cardinality_limit() {
 #[test]
 fn a_bad_request_gets_an_answer_that_helps() {
     let fixture = PostAgent::start(&[]);
+
     let (status, text) = fixture.curl("/", &[], b"good 1 1700000000\nbad one two\n");
     assert_eq!(
         (status, &*text),
         (200, "1 metrics accepted\n1 lines rejected, such as:\nvalue: bad one two\n")
     );
     assert_eq!(fixture.curl("/", &[], b"nonsense\n").0, 400);
+
     let (status, text) = fixture.curl("/queue/x", &[], b"a 1\n");
     assert_eq!(
         (status, &*text),
@@ -123,13 +132,15 @@ fn a_bad_request_gets_an_answer_that_helps() {
             "there is no queue /queue/x; the path must be `/` or one of: /queue/graphite, /queue/billing\n"
         )
     );
+
     assert_eq!(fixture.curl("/", &["-X", "GET"], b"").0, 405);
     assert_eq!(fixture.curl("/", &["-H", "Origin: http://evil.example"], b"a 1\n").0, 403);
     assert_eq!(fixture.curl("/", &["-H", "Content-Encoding: br"], b"a 1\n").0, 415);
     assert_eq!(fixture.curl("/", &["-H", "Content-Encoding: gzip"], b"a 1\n").0, 400);
-    let dead =
+
+    let dead_letters =
         command(&["spool", "dead-letters", "--dir", &fixture.deployment.path("edge").display().to_string()]);
-    assert!(String::from_utf8_lossy(&dead.stdout).contains("bad one two"), "{dead:?}");
+    assert!(String::from_utf8_lossy(&dead_letters.stdout).contains("bad one two"), "{dead_letters:?}");
 }
 
 /// Each zstd decoder uses 8 MiB, so the number of concurrent decoders is limited.
@@ -137,23 +148,25 @@ fn a_bad_request_gets_an_answer_that_helps() {
 fn only_a_few_requests_may_send_zstd_at_once() {
     let fixture = PostAgent::start(&[]);
     let zstd = zstd::encode_all(&b"a 1\n"[..], 1).unwrap();
-    let wait_for = |status| {
+    let wait_for_status = |status| {
         until(LIMIT, "the status", || {
-            let seen = fixture.curl("/", &["-H", "Content-Encoding: zstd"], &zstd).0;
-            when(seen == status, seen)
+            let actual_status = fixture.curl("/", &["-H", "Content-Encoding: zstd"], &zstd).0;
+            when(actual_status == status, actual_status)
         });
     };
-    let begun = || {
+    let begin_request = || {
         let mut request = TcpStream::connect(fixture.post.address()).unwrap();
         let head = "POST / HTTP/1.1\r\nHost: edge\r\nContent-Encoding: zstd\r\nContent-Length: 100\r\n\r\n";
         request.write_all(head.as_bytes()).unwrap();
         request
     };
-    let requests: Vec<TcpStream> = (0..16).map(|_| begun()).collect();
-    wait_for(429);
+
+    let requests: Vec<TcpStream> = (0..16).map(|_| begin_request()).collect();
+    wait_for_status(429);
     assert_eq!(fixture.curl("/", &[], b"a 1\n").0, 200);
+
     drop(requests);
-    wait_for(200);
+    wait_for_status(200);
 }
 
 /// Some clients, such as Python's http.client, read the response only after sending the whole body.
@@ -161,29 +174,38 @@ fn only_a_few_requests_may_send_zstd_at_once() {
 fn a_client_with_a_large_body_learns_why_it_is_refused() {
     let fixture = PostAgent::start(&[]);
     let body = b"a 1\n".repeat(2_000_000);
+
     let mut request = TcpStream::connect(fixture.post.address()).unwrap();
     write!(request, "POST /queue/x HTTP/1.1\r\nHost: edge\r\nContent-Length: {}\r\n\r\n", body.len())
         .unwrap();
     request.write_all(&body).unwrap();
-    let mut answer = [0; 12];
-    request.read_exact(&mut answer).unwrap();
-    assert_eq!(&answer, b"HTTP/1.1 404");
+
+    let mut response = [0; 12];
+    request.read_exact(&mut response).unwrap();
+    assert_eq!(&response, b"HTTP/1.1 404");
 }
 
 #[test]
 fn users_need_their_passcode_and_may_send_only_their_metrics() {
-    let mut hash = Command::new(tests::packetboat::binary());
-    let mut hash = hash.arg("passcode").stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
-    hash.stdin.take().unwrap().write_all(PASSCODE.as_bytes()).unwrap();
-    let hash = String::from_utf8(hash.wait_with_output().unwrap().stdout).unwrap();
+    let mut hasher = Command::new(tests::packetboat::binary())
+        .arg("passcode")
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .spawn()
+        .unwrap();
+    hasher.stdin.take().unwrap().write_all(PASSCODE.as_bytes()).unwrap();
+    let hash = String::from_utf8(hasher.wait_with_output().unwrap().stdout).unwrap();
     let hash = hash.trim();
-    let web =
+
+    let users =
         format!("users: {{ web: {{ passcode_hash: \"{hash}\", send: /queue/graphite, prefixes: web. }} }}");
-    let fixture = PostAgent::start(&[&web]);
-    let as_web = format!("web:{PASSCODE}");
-    let (status, text) = fixture.curl("/", &["-u", &as_web], b"web.a 1\nother 1\n");
+    let fixture = PostAgent::start(&[&users]);
+    let credentials = format!("web:{PASSCODE}");
+
+    let (status, text) = fixture.curl("/", &["-u", &credentials], b"web.a 1\nother 1\n");
     assert_eq!((status, text.contains("not_allowed: other 1 ")), (200, true), "{text}");
-    assert_eq!(fixture.curl("/queue/billing", &["-u", &as_web], b"web.a 1\n").0, 403);
+    assert_eq!(fixture.curl("/queue/billing", &["-u", &credentials], b"web.a 1\n").0, 403);
+
     assert_eq!(fixture.curl("/", &["-u", "web:wrong"], b"web.a 1\n").0, 401);
     let (status, text) = fixture.curl("/", &[], b"web.a 1\n");
     assert_eq!((status, text.contains("curl -u LOGIN")), (401, true), "{text}");

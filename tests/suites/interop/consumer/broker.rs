@@ -20,27 +20,30 @@ fn a_wrong_passcode_for_activemq_is_reported() {
 /// The log and the status report where and why the login failed, without revealing the passcode. Once the file contains
 /// the correct passcode, the consumer logs in without a restart.
 fn a_wrong_passcode_is_reported(kind: Kind) {
-    let drain = Plan { passcode: WRONG, ..Plan::of(Broker::shared(kind), 1) }.start();
-    let consumer = &drain.consumers[0];
+    let group = Plan { passcode: WRONG, ..Plan::of(Broker::shared(kind), 1) }.start();
+    let consumer = &group.consumers[0];
+
     let link = until(LIMIT, "the refusal", || {
         let link = consumer.link();
         if link["last_error"].is_null() { Err(link) } else { Ok(link) }
     });
     assert_eq!(link["state"], "down", "{link}");
     let error = link["last_error"].as_str().unwrap();
-    let place = format!("{}: the login was rejected: ", drain.broker.address());
-    assert!(error.contains(&place) && error.contains("passcode_file"), "{error}");
+    let expected_error = format!("{}: the login was rejected: ", group.broker.address());
+    assert!(error.contains(&expected_error) && error.contains("passcode_file"), "{error}");
+
     let log = consumer.process.log();
-    let told = log.lines().find(|line| line.contains(" WARN ") && line.contains(&place));
-    assert!(told.is_some_and(|line| line.contains("drain-0")), "{log}");
+    let warning = log.lines().find(|line| line.contains(" WARN ") && line.contains(&expected_error));
+    assert!(warning.is_some_and(|line| line.contains("drain-0")), "{log}");
     assert!(!log.contains(WRONG) && !link.to_string().contains(WRONG), "{log}");
 
-    std::fs::write(&drain.passcode_file, PASSCODE).unwrap();
+    std::fs::write(&group.passcode_file, PASSCODE).unwrap();
     consumer.subscribed();
+
     let points = Points::new(&format!("passcode.{kind}"), 10, 100);
-    drain.fill(&points, points.all());
+    group.fill(&points, points.all());
     consumer.all_confirmed(&points);
-    drain.ends_empty();
+    group.ends_empty();
 }
 
 #[test]
@@ -54,29 +57,33 @@ fn messages_in_flight_when_activemq_dies_are_redelivered() {
 }
 
 fn messages_in_flight_when_the_broker_dies_are_redelivered(kind: Kind) {
-    let mut drain = Plan::of(Broker::start(kind), 1).subscribe();
+    let mut group = Plan::of(Broker::start(kind), 1).subscribe();
     let points = Points::new(&format!("died.{kind}"), 100, MORE_THAN_PREFETCHED);
-    drain.consumers[0].sink.proxy().hold_after(5_000);
-    drain.fill(&points, points.all());
-    let consumer = &drain.consumers[0];
+
+    group.consumers[0].sink.proxy().hold_after(5_000);
+    group.fill(&points, points.all());
+    let consumer = &group.consumers[0];
     until(LIMIT, "lines in flight", || when(consumer.sink.proxy().is_held(), "not yet"));
-    let queue = drain.queue.clone();
-    drain.broker.has_on_disk(&queue);
-    drain.broker.kill();
+
+    let queue = group.queue.clone();
+    group.broker.has_on_disk(&queue);
+    group.broker.kill();
     until(LIMIT, "the consumer to notice", || {
         let link = consumer.link();
         when(link["state"] == "down", link)
     });
+
     consumer.sink.proxy().restore();
-    drain.broker.restart();
+    group.broker.restart();
 
     consumer.all_arrived(&points);
     // Lines that the proxy held may have arrived before the broker sends them again.
     until(LIMIT, "a receipt for every line", || {
         when(consumer.delivered() >= points.count(), consumer.delivered())
     });
-    let copies = consumer.sink.ledger().compare(&points, points.all()).duplicates;
-    assert!((1..=PREFETCHED_LINES_MAX as u64).contains(&copies), "{copies} lines came twice");
+
+    let duplicates = consumer.sink.ledger().compare(&points, points.all()).duplicates;
+    assert!((1..=PREFETCHED_LINES_MAX as u64).contains(&duplicates), "{duplicates} lines came twice");
     assert_eq!(consumer.reconnects(), 1);
-    drain.ends_empty();
+    group.ends_empty();
 }

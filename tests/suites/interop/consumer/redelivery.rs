@@ -28,39 +28,48 @@ struct FullDatabase {
 impl FullDatabase {
     fn start() -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let (address, refusals) = (listener.local_addr().unwrap(), Arc::new(AtomicUsize::new(0)));
-        let counted = Arc::clone(&refusals);
+        let address = listener.local_addr().unwrap();
+        let rejections = Arc::new(AtomicUsize::new(0));
+        let database = Self { address, refusals: Arc::clone(&rejections) };
+
         std::thread::spawn(move || {
             for stream in listener.incoming() {
-                let counted = Arc::clone(&counted);
-                std::thread::spawn(move || while answer(stream.as_ref().unwrap(), &counted).is_some() {});
+                let rejections = Arc::clone(&rejections);
+                std::thread::spawn(move || {
+                    let stream = stream.unwrap();
+                    while answer(&stream, &rejections).is_some() {}
+                });
             }
         });
-        Self { address, refusals }
+
+        database
     }
 }
 
 /// Responds to one request. Returns `None` when the connection closes.
-fn answer(mut stream: &TcpStream, refusals: &AtomicUsize) -> Option<()> {
-    let (mut reader, mut length) = (BufReader::new(stream), 0);
+fn answer(mut stream: &TcpStream, rejections: &AtomicUsize) -> Option<()> {
+    let mut reader = BufReader::new(stream);
+    let mut content_length = 0;
     loop {
         let mut line = String::new();
         if reader.read_line(&mut line).ok()? == 0 {
             return None;
         }
         if let Some(value) = line.to_ascii_lowercase().strip_prefix("content-length:") {
-            length = value.trim().parse().unwrap();
+            content_length = value.trim().parse().unwrap();
         }
         if line == "\r\n" {
             break;
         }
     }
-    let mut body = vec![0; length];
+
+    let mut body = vec![0; content_length];
     reader.read_exact(&mut body).ok()?;
+
     let status = match snap::raw::Decoder::new().decompress_vec(&body) {
         Err(_) => "400 Bad Request",
-        Ok(_) if refusals.load(Ordering::Relaxed) < REFUSALS => {
-            refusals.fetch_add(1, Ordering::Relaxed);
+        Ok(_) if rejections.load(Ordering::Relaxed) < REFUSALS => {
+            rejections.fetch_add(1, Ordering::Relaxed);
             "500 Internal Server Error"
         }
         Ok(_) => "204 No Content",
@@ -71,9 +80,12 @@ fn answer(mut stream: &TcpStream, refusals: &AtomicUsize) -> Option<()> {
 /// The queue drops a message that is requeued twice.
 #[test]
 fn while_a_database_refuses_everything_no_message_comes_back() {
-    let (scratch, http, database) = (Scratch::new("returns"), Port::free(), FullDatabase::start());
+    let scratch = Scratch::new("returns");
+    let http = Port::free();
+    let database = FullDatabase::start();
     let mut broker = Broker::start(Kind::RabbitMq);
     broker.control(&["set_policy", "strict", ".*", "{\"delivery-limit\": 1}", "--apply-to", "queues"]);
+
     let queue = fresh_queue("returns");
     let text = format!(
         "mesh: test\nself_metrics: off\nqueue: {queue}\nbrokers:\n{}    headers: {{ send: {{ x-queue-type: quorum }}, \
@@ -85,21 +97,31 @@ fn while_a_database_refuses_everything_no_message_comes_back() {
     );
     let topology = scratch.write("topology.yaml", &text);
     let consumer = Packetboat::consumer("p", &topology, http.address(), &scratch);
+
     let send = |session: &mut Stomp, body: &str| {
-        let kind = [("x-queue-type", "quorum"), ("persistent", "true"), ("receipt", "sent")];
-        session.write("SEND", &[&[("destination", queue.as_str())], &kind[..]].concat(), body.as_bytes())
+        let headers = [
+            ("destination", queue.as_str()),
+            ("x-queue-type", "quorum"),
+            ("persistent", "true"),
+            ("receipt", "sent"),
+        ];
+        session.write("SEND", &headers, body.as_bytes())
     };
     // RabbitMQ closes the session of a producer while a new quorum queue has no leader.
     until(LIMIT, "a queue that takes messages", || {
         let mut session = broker.connect();
-        send(&mut session, "").and_then(|()| session.read_receipt())
+        send(&mut session, "")?;
+        session.read_receipt()
     });
+
     let mut producer = broker.connect();
     for number in 0..MESSAGES {
         send(&mut producer, &format!("m{number} 1 {}", now_seconds())).unwrap();
     }
     // RabbitMQ may lose messages of a session that ends before their receipts.
-    (0..MESSAGES).for_each(|_| drop(producer.read_receipt().unwrap()));
+    for _ in 0..MESSAGES {
+        producer.read_receipt().unwrap();
+    }
     producer.disconnect().unwrap();
 
     until(LIMIT, "every message in the database", || {

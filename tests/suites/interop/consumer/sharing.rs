@@ -19,25 +19,27 @@ fn two_consumers_share_a_queue_of_activemq() {
 }
 
 fn two_consumers_share_a_queue(kind: Kind) {
-    let drain = Plan::of(Broker::shared(kind), 2).subscribe();
+    let group = Plan::of(Broker::shared(kind), 2).subscribe();
     let points = Points::new(&format!("sharing.{kind}"), 100, POINTS);
-    drain.fill(&points, points.all());
+
+    group.fill(&points, points.all());
     until(LIMIT, "a receipt for every line", || {
-        let delivered: Vec<usize> = drain.consumers.iter().map(|consumer| consumer.delivered()).collect();
+        let delivered: Vec<usize> = group.consumers.iter().map(|consumer| consumer.delivered()).collect();
         when(delivered.iter().sum::<usize>() == POINTS, format!("{delivered:?}"))
     });
 
     // The points that one consumer misses are exactly the points that the other one has.
     let mut missing = Vec::new();
-    for consumer in &drain.consumers {
+    for consumer in &group.consumers {
         let comparison = consumer.sink.ledger().compare(&points, points.all());
         assert!(comparison.missing.len() < POINTS, "each consumer gets some points");
         missing.extend(comparison.missing.iter().copied());
         assert_eq!(Comparison { missing: Vec::new(), ..comparison }, Comparison::default());
     }
+
     missing.sort_unstable();
     assert!(missing.into_iter().eq(points.all()), "each point arrives at one of the two");
-    drain.ends_empty();
+    group.ends_empty();
 }
 
 #[test]
@@ -51,15 +53,15 @@ fn activemq_redelivers_the_messages_of_a_killed_consumer() {
 }
 
 fn the_broker_redelivers_the_messages_of_a_killed_consumer(kind: Kind) {
-    let mut drain = Plan::of(Broker::shared(kind), 1).subscribe();
+    let mut group = Plan::of(Broker::shared(kind), 1).subscribe();
     let points = Points::new(&format!("killed.{kind}"), 100, MORE_THAN_PREFETCHED);
-    let consumer = &mut drain.consumers[0];
+    let consumer = &mut group.consumers[0];
     consumer.sink.proxy().hold_after(5_000);
-    drain.fill(&points, points.all());
+    group.fill(&points, points.all());
 
-    let consumer = &mut drain.consumers[0];
+    let consumer = &mut group.consumers[0];
     until(LIMIT, "lines in flight", || when(consumer.sink.proxy().is_held(), "not yet"));
-    let before = consumer.delivered();
+    let delivered_before_kill = consumer.delivered();
     consumer.process.kill();
     consumer.sink.proxy().restore();
     consumer.process.restart();
@@ -68,10 +70,11 @@ fn the_broker_redelivers_the_messages_of_a_killed_consumer(kind: Kind) {
     consumer.all_arrived(&points);
     // Lines that the proxy held may have arrived before the broker sends them again.
     until(LIMIT, "a receipt for every line", || {
-        let delivered = before + consumer.delivered();
+        let delivered = delivered_before_kill + consumer.delivered();
         when(delivered >= points.count(), delivered)
     });
-    let copies = consumer.sink.ledger().compare(&points, points.all()).duplicates;
-    assert!((1..=PREFETCHED_LINES_MAX as u64).contains(&copies), "{copies} lines came twice");
-    drain.ends_empty();
+
+    let duplicates = consumer.sink.ledger().compare(&points, points.all()).duplicates;
+    assert!((1..=PREFETCHED_LINES_MAX as u64).contains(&duplicates), "{duplicates} lines came twice");
+    group.ends_empty();
 }

@@ -15,28 +15,34 @@ const LIMIT: Duration = Duration::from_secs(120);
 
 #[test]
 fn sums_outlast_an_outage_of_graphite_and_a_crash_of_the_agent() {
-    let (scratch, http, port, sink) = (Scratch::new("aggregator"), Port::free(), Port::free(), Sink::alone());
+    let scratch = Scratch::new("aggregator");
+    let http = Port::free();
+    let port = Port::free();
+    let sink = Sink::alone();
+
     let cluster = format!("cluster store forward {};", sink.address());
-    let old = format!(
+    let old_config = format!(
         r"{cluster}
 aggregate ^web\.[^.]+\.(hits)$ every 1 seconds expire after 10 seconds timestamp at start of bucket
     compute sum write to all.\1 send to store;
 match ^web\. send to store stop;"
     );
-    let output = convert(&scratch.write("old.conf", &old), &[]);
+    let output = convert(&scratch.write("old.conf", &old_config), &[]);
     assert_eq!(output.status.code(), Some(1));
+
     let on_free_port = |text: &str| text.replace("127.0.0.1:12003", &port.address().to_string());
     let notes = report(&output);
     let advice = notes.split_once("old.conf:1: check: replace this statement with `").unwrap().1;
 
     sink.proxy().leave();
     let mut agent = start(&on_free_port(&String::from_utf8(output.stdout).unwrap()), &http, &scratch);
-    let relay = Relay::c(&old.replace(&cluster, &on_free_port(advice.split('`').next().unwrap())), "");
+    let new_cluster = on_free_port(advice.split('`').next().unwrap());
+    let relay = Relay::c(&old_config.replace(&cluster, &new_cluster), "");
+
     let now = now_seconds();
-    send(
-        relay.address(),
-        &String::from_iter((1..=100).map(|host| format!("web.h{host}.hits {host} {now}\n"))),
-    );
+    let hits: String = (1..=100).map(|host| format!("web.h{host}.hits {host} {now}\n")).collect();
+    send(relay.address(), &hits);
+
     let spool = scratch.path().join("edge");
     until(LIMIT, "the sum in the spool", || {
         let export = command(&["spool", "export", "--dir", spool.to_str().unwrap()]);
@@ -48,6 +54,7 @@ match ^web\. send to store stop;"
     agent.kill();
     sink.proxy().restore();
     agent.restart();
+
     until(LIMIT, "all points", || when(sink.ledger().confirmed_count() == 101, sink.ledger().lines()));
     assert!(sink.ledger().has_metric("all.hits"));
     assert_eq!(sink.ledger().lines(), 101);

@@ -29,8 +29,10 @@ fn pick<'t>(choices: &[&'t str]) -> &'t str {
     choices[usize(..choices.len())]
 }
 
-fn some(count: RangeInclusive<usize>, between: &str, part: impl FnMut(usize) -> String) -> String {
-    Vec::from_iter((0..usize(count)).map(part)).join(between)
+/// Joins a random number of parts. `make_part` receives the index of each part.
+fn some(count: RangeInclusive<usize>, separator: &str, make_part: impl FnMut(usize) -> String) -> String {
+    let parts: Vec<String> = (0..usize(count)).map(make_part).collect();
+    parts.join(separator)
 }
 
 fn name() -> String {
@@ -45,42 +47,51 @@ fn expression() -> String {
 
 fn cluster(number: usize) -> String {
     let kind = pick(&["forward", "any_of", "failover", "carbon_ch", "fnv1a_ch", "jump_fnv1a_ch"]);
-    let (is_ring, instance) = (kind.ends_with("_ch"), pick(&["", "=0@", "=i@", "=\"0@\""]));
+    let is_ring = kind.ends_with("_ch");
+    let instance = pick(&["", "=0@", "=i@", "=\"0@\""]);
+
     // Only clusters that forward may share a member.
     let port = if kind == "forward" { 3000 } else { 3001 + number };
-    let members = some(1 + usize::from(is_ring)..=4, " ", |member| {
+    let min_members = if is_ring { 2 } else { 1 };
+    let members = some(min_members..=4, " ", |member| {
         let instance =
             if is_ring { instance.replace('@', &(11 - member).to_string()) } else { String::new() };
         format!("127.0.0.{}:{port}{instance}", member + 1)
     });
-    format!("cluster c{number} {kind} {} {members};\n", if is_ring && bool() { "replication 2" } else { "" })
+
+    let replication = if is_ring && bool() { "replication 2" } else { "" };
+    format!("cluster c{number} {kind} {replication} {members};\n")
 }
 
 fn statement() -> String {
-    let to = format!("send to {} {}", some(1..=2, " ", |_| format!("c{}", usize(..5))), pick(&["", "stop"]));
-    let new = some(1..=3, pick(&[".", "-", ""]), |_| {
+    let send_clause =
+        format!("send to {} {}", some(1..=2, " ", |_| format!("c{}", usize(..5))), pick(&["", "stop"]));
+    let replacement = some(1..=3, pick(&[".", "-", ""]), |_| {
         pick(&[r"\1", r"\_1", r"\^1", r"\.1", r"\_.1", "web"]).to_owned()
     });
+
     match usize(..12) {
-        0..3 => format!("rewrite ({}) into {new};", expression()),
+        0..3 => format!("rewrite ({}) into {replacement};", expression()),
         3 => format!("match {} send to blackhole;", expression()),
-        4 => format!("match ({}) route using {new} {to};", expression()),
-        5 => format!(r"match * validate ^[-0-9.]+\ [0-9]+$ else drop {to};"),
-        _ => format!("match {} {to};", some(1..=2, " ", |_| expression())),
+        4 => format!("match ({}) route using {replacement} {send_clause};", expression()),
+        5 => format!(r"match * validate ^[-0-9.]+\ [0-9]+$ else drop {send_clause};"),
+        _ => format!("match {} {send_clause};", some(1..=2, " ", |_| expression())),
     }
 }
 
 fn verify(seed: u64, scratch: &Scratch, file: &Path, program: &str) {
     let names = scratch.write("names", &some(400..=400, "\n", |_| name()));
     let output = convert(file, &["--verify", names.to_str().unwrap()]);
-    let (found, notes) = (String::from_utf8_lossy(&output.stdout), report(&output));
+    let summary = String::from_utf8_lossy(&output.stdout);
+    let notes = report(&output);
     let text = std::fs::read_to_string(file).unwrap();
-    let agrees = found
+
+    let agrees = summary
         == format!("edge: 400 of 400 names have the same destinations and new names as with {program}\n");
     // A few configurations drop every name.
     let is_empty = notes.contains("nothing was written") && !notes.contains("not translated");
     let has_passed = output.status.success() || notes.contains("the relay drops all these names");
-    assert!(is_empty || (agrees && has_passed), "seed {seed}\n{text}\n{notes}\n{found}");
+    assert!(is_empty || (agrees && has_passed), "seed {seed}\n{text}\n{notes}\n{summary}");
 }
 
 #[test]
@@ -88,8 +99,10 @@ fn carbon_c_relay_agrees() {
     let scratch = Scratch::new("generated");
     for seed in 0..short_or_full(60, 600) {
         fastrand::seed(seed);
-        let (clusters, statements) = (some(5..=5, "", cluster), some(2..=12, "\n", |_| statement()));
+        let clusters = some(5..=5, "", cluster);
+        let statements = some(2..=12, "\n", |_| statement());
         let text = format!("{clusters}{statements}\nmatch {} send to c0;\n", pick(&["*", "^web"]));
+
         verify(seed, &scratch, &scratch.write("relay.conf", &text), "`carbon-c-relay -t`");
     }
 }
@@ -99,6 +112,7 @@ fn carbon_relay_agrees() {
     let scratch = Scratch::new("generated");
     let shard = |number: usize| format!("127.0.0.{}:3{number}04:i{number}", 1 + number / 2);
     let shards = || some(1..=2, ", ", |_| shard(usize(..6)));
+
     for seed in 0..short_or_full(12, 100) {
         fastrand::seed(seed);
         let rules = some(1..=8, "", |number| {
@@ -116,6 +130,7 @@ fn carbon_relay_agrees() {
         );
         scratch.write("blacklist.conf", &some(0..=2, "\n", |_| expression()));
         scratch.write("whitelist.conf", &some(0..=5, "\n", |_| expression()));
+
         let flags = ["USE_WHITELIST", "TAG_RELAY_NORMALIZED", "DIVERSE_REPLICAS"]
             .map(|key| format!("{key} = {}\n", bool()));
         let text = format!(
@@ -126,6 +141,7 @@ fn carbon_relay_agrees() {
             some(5..=6, ", ", shard),
             flags.concat()
         );
+
         verify(seed, &scratch, &scratch.write("carbon.conf", &text), "the router of the installed carbon");
     }
 }

@@ -21,17 +21,20 @@ fn carbon_with_slow_writes() -> Carbon {
     carbon
 }
 
-/// Starts a mesh whose consumers write to `carbon`, with further `keys`.
-fn mesh_before(broker: &Broker, carbon: &Carbon, keys: &str) -> AckedMesh {
+/// Starts a mesh whose consumers write to `carbon`, with further `settings`.
+fn mesh_before(broker: &Broker, carbon: &Carbon, settings: &str) -> AckedMesh {
     let mut mesh = AckedMesh::stopped(broker);
-    mesh.consumer_keys = CONSUMERS.map(|_| format!("graphite: ['{}']{keys}", carbon.address()));
+    mesh.consumer_keys = CONSUMERS.map(|_| format!("graphite: ['{}']{settings}", carbon.address()));
     mesh.launch(&[ACKS])
 }
 
 /// The number of points that none of the `caches` has written.
 fn missing(caches: &[&Carbon], points: &Points, numbers: Range<usize>) -> usize {
-    let written = |cache: &&Carbon| numbers.len() - cache.whisper().missing(points, numbers.clone()).len();
-    numbers.len() - caches.iter().map(written).sum::<usize>()
+    let mut written_count = 0;
+    for cache in caches {
+        written_count += numbers.len() - cache.whisper().missing(points, numbers.clone()).len();
+    }
+    numbers.len() - written_count
 }
 
 #[track_caller]
@@ -57,30 +60,37 @@ fn wait_for_restart(writer: &Packetboat, state: &str) {
 impl AckedMesh {
     /// Sends `count` points to each site, and waits for their acknowledgements. Both consumers get a share.
     fn deliver(&mut self, count: usize) {
+        const CHUNKS: usize = 20;
+
         until(LIMIT, "both subscriptions", || {
-            let links = Vec::from_iter(
-                self.consumers.iter().map(|consumer| consumer.metrics().sum("packetboat_link_up")),
-            );
-            when(links.iter().all(|up| *up >= Some(1.0)), format!("{links:?}"))
+            let links: Vec<_> =
+                self.consumers.iter().map(|consumer| consumer.metrics().sum("packetboat_link_up")).collect();
+            let are_subscribed = links.iter().all(|links_up| links_up.is_some_and(|count| count >= 1.0));
+            when(are_subscribed, format!("{links:?}"))
         });
-        for _ in 0..20 {
-            self.send(count / 20);
+
+        for _ in 0..CHUNKS {
+            self.send(count / CHUNKS);
         }
         self.settles();
     }
 
     /// Runs a command for the consumer `c1`.
-    fn on_c1(&self, words: &str) -> Output {
+    fn on_c1(&self, command_line: &str) -> Output {
         let dir = self.file("c1");
-        command(&Vec::from_iter(words.split(' ').chain(["--dir", &dir])))
+        let arguments: Vec<_> = command_line.split(' ').chain(["--dir", &dir]).collect();
+        command(&arguments)
     }
 
     /// Restarts a carbon that has lost points, and expects them back without any command.
     fn recovers(&self, carbon: &mut Carbon) {
         assert!(missing(&[carbon], &self.points, 0..self.sent) > 0, "carbon has lost nothing");
+
         carbon.restart();
         wait_until_written(&[carbon], &self.points, 0..self.sent);
-        self.consumers.iter().for_each(|consumer| wait_for_restart(consumer, "replayed"));
+        for consumer in &self.consumers {
+            wait_for_restart(consumer, "replayed");
+        }
     }
 }
 
@@ -110,19 +120,26 @@ fn consumers_that_die_with_carbon_get_a_replay_from_a_site_that_was_down() {
     mesh.deliver(3000);
 
     mesh.sites[1].kill();
-    mesh.consumers.iter_mut().for_each(Packetboat::kill);
+    for consumer in &mut mesh.consumers {
+        consumer.kill();
+    }
     carbon.kill();
     assert!(missing(&[&carbon], &mesh.points, 0..mesh.sent) > 0, "carbon has lost nothing");
+
     carbon.restart();
     mesh.restart_consumers();
-    mesh.consumers.iter().for_each(|consumer| wait_for_restart(consumer, "replaying"));
+    for consumer in &mesh.consumers {
+        wait_for_restart(consumer, "replaying");
+    }
 
     // The request outlasts the consumers' processes.
     mesh.stop_consumers();
     mesh.restart_consumers();
     mesh.sites[1].restart();
     wait_until_written(&[&carbon], &mesh.points, 0..mesh.sent);
-    mesh.consumers.iter().for_each(|consumer| wait_for_restart(consumer, "replayed"));
+    for consumer in &mesh.consumers {
+        wait_for_restart(consumer, "replayed");
+    }
 }
 
 #[test]
@@ -131,7 +148,9 @@ fn a_reload_and_a_clean_restart_of_the_consumers_replay_nothing() {
     let mut mesh = AckedMesh::start(&broker, &[ACKS]);
     mesh.deliver(1000);
 
-    mesh.consumers.iter_mut().for_each(reload);
+    for consumer in &mut mesh.consumers {
+        reload(consumer);
+    }
     mesh.stop_consumers();
     mesh.restart_consumers();
     mesh.completes();
@@ -151,6 +170,7 @@ fn a_ring_replays_to_the_shard_that_crashed() {
     let ring = format!("graphite: {{ ring: ['{}:a', '{}:b'] }}", healthy.address(), crashing.address());
     mesh.consumer_keys = CONSUMERS.map(|name| format!("{ring}, spool: {{ dir: {} }}", mesh.file(name)));
     let mut mesh = mesh.launch(&[ACKS]);
+
     mesh.deliver(3000);
     until(LIMIT, "the delivery to the shards", || {
         let held: f64 = mesh
@@ -178,6 +198,7 @@ fn a_direct_link_replays_after_a_crash_and_after_a_clean_restart() {
     edge.drained();
     carbon.kill();
     assert!(missing(&[&carbon], &points, 0..500) > 0, "carbon has lost nothing");
+
     carbon.restart();
     wait_until_written(&[&carbon], &points, 0..500);
     wait_for_restart(&edge.agent, "replayed");
@@ -202,13 +223,14 @@ fn dropped_creates_are_reported_and_one_command_repairs_them() {
         let files = carbon.whisper().all();
         when(files.keys().any(|file| file.ends_with("droppedCreates.wsp")), files.len())
     });
+
     let web = GraphiteWeb::start(&carbon);
     let mut mesh =
         mesh_before(&broker, &carbon, &format!(", graphite_web: '{}', replay_window: off", web.url()));
 
     mesh.deliver(2000);
-    for words in ["droppedCreates is rising", "MAX_CREATES_PER_MINUTE", "packetboat replay"] {
-        until(LIMIT, words, || has_problem(&mesh.consumers[0], words));
+    for expected_text in ["droppedCreates is rising", "MAX_CREATES_PER_MINUTE", "packetboat replay"] {
+        until(LIMIT, expected_text, || has_problem(&mesh.consumers[0], expected_text));
     }
     assert!(mesh.consumers[0].metrics().sum("packetboat_carbon_dropped_since_timestamp_seconds") > Some(0.0));
 
@@ -230,17 +252,26 @@ fn a_mesh_replay_fails_for_a_site_that_cannot_cover_the_range() {
     mesh.edit_topology("zstd }\n  asia", "zstd, hold: off }\n  asia");
     mesh.deliver(1000);
 
-    let one = mesh.on_c1("replay --from 30m --site asia");
-    assert!(one.status.success() && text(&one.stdout).ends_with("done: 1,000 metrics\n"), "{one:?}");
+    let single_site_replay = mesh.on_c1("replay --from 30m --site asia");
+    assert!(
+        single_site_replay.status.success()
+            && text(&single_site_replay.stdout).ends_with("done: 1,000 metrics\n"),
+        "{single_site_replay:?}"
+    );
     assert_eq!(mesh.duplicates(), 1000);
 
-    let all = mesh.on_c1("replay --from 30m");
+    let mesh_replay = mesh.on_c1("replay --from 30m");
     assert!(
-        !all.status.success() && text(&all.stderr).contains("us could not replay the whole range"),
-        "{all:?}"
+        !mesh_replay.status.success()
+            && text(&mesh_replay.stderr).contains("us could not replay the whole range"),
+        "{mesh_replay:?}"
     );
-    let unknown = mesh.on_c1("replay --from 30m --site mars");
-    assert!(!unknown.status.success() && text(&unknown.stderr).contains("asia"), "{unknown:?}");
+
+    let unknown_site_replay = mesh.on_c1("replay --from 30m --site mars");
+    assert!(
+        !unknown_site_replay.status.success() && text(&unknown_site_replay.stderr).contains("asia"),
+        "{unknown_site_replay:?}"
+    );
 }
 
 #[test]
@@ -259,6 +290,7 @@ fn a_replay_that_is_discarded_leaves_the_restart_unverified() {
         let replays = edge.agent.status()["replays"].clone();
         when(replays[0]["sources"][0]["metrics"] == 40_000, replays)
     });
+
     let discard = command(&["spool", "discard", "--waiting", "--dir", &edge.spool().display().to_string()]);
     assert!(text(&discard.stdout).contains("done: "), "{discard:?}");
     wait_for_restart(&edge.agent, "unverified");

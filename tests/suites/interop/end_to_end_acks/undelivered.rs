@@ -25,9 +25,10 @@ impl AckedMesh {
     }
 
     /// Runs a command on the spool of `us`.
-    fn on_us(&self, words: &str) -> Output {
+    fn on_us(&self, command_line: &str) -> Output {
         let dir = self.file("us");
-        command(&Vec::from_iter(words.split(' ').chain(["--dir", &dir])))
+        let arguments: Vec<_> = command_line.split(' ').chain(["--dir", &dir]).collect();
+        command(&arguments)
     }
 
     fn missing(&self) -> usize {
@@ -36,7 +37,9 @@ impl AckedMesh {
 }
 
 fn is_nearly_full(spool: &Value) -> bool {
-    spool["used_bytes"].as_u64() > Some((16 << 20) * 76 / 100)
+    const SPOOL_BYTES: u64 = 16 << 20;
+
+    spool["used_bytes"].as_u64().is_some_and(|used_bytes| used_bytes > SPOOL_BYTES * 76 / 100)
 }
 
 #[test]
@@ -45,6 +48,7 @@ fn a_nearly_full_spool_keeps_everything_through_a_drain_and_a_purge() {
     let mut mesh = with_small_spools(&broker);
     mesh.stop_consumers();
     mesh.send_to_us_until(is_nearly_full);
+
     assert!(!mesh.on_us("drain --timeout 1s").status.success());
     drained(&mesh.sites[0], "eu");
     has_problem(&mesh.sites[0], "full in").unwrap();
@@ -92,6 +96,7 @@ fn a_replay_without_hold_fails_for_what_it_cannot_cover() {
     mesh.edit_topology("encoding: zstd", "encoding: zstd, hold: off");
     mesh.send(6000);
     mesh.settles();
+
     mesh.stop_consumers();
     mesh.send(40);
     drained(&mesh.sites[0], "eu");
@@ -107,6 +112,7 @@ fn a_ring_consumer_that_is_replaced_with_its_backlog_is_reported() {
     let broker = Broker::shared(Kind::RabbitMq);
     let mut mesh = AckedMesh::start(&broker, &[ACKS]);
     mesh.stop_consumers();
+
     let dead_shard = Port::free();
     let graphite = mesh.graphite.address();
     let ring = format!(
@@ -118,6 +124,7 @@ fn a_ring_consumer_that_is_replaced_with_its_backlog_is_reported() {
         &format!("c1: {{ from: eu, graphite: ['{graphite}']"),
         &format!("c1: {{ from: eu, graphite: {ring}"),
     );
+
     mesh.consumers[0].restart();
     mesh.send(500);
     mesh.settles();
@@ -134,11 +141,12 @@ fn a_ring_consumer_that_is_replaced_with_its_backlog_is_reported() {
 fn a_cloned_agent_is_reported() {
     let broker = Broker::shared(Kind::RabbitMq);
     let mut mesh = AckedMesh::start(&broker, &[ACKS]);
+
     let clone = NodeFixture::new("us");
     let host = Scratch::new("clone");
     let topology = std::fs::read_to_string(mesh.file("topology.yaml")).unwrap();
-    let topology = topology
-        .replace(&mesh.deployment.node("us").entry(mesh.deployment.scratch(), &[]), &clone.entry(&host, &[]));
+    let original_entry = mesh.deployment.node("us").entry(mesh.deployment.scratch(), &[]);
+    let topology = topology.replace(&original_entry, &clone.entry(&host, &[]));
     let _clone = clone.start(&host.write("topology.yaml", &topology), &host);
 
     mesh.under_load("the warning", |mesh| {
@@ -152,7 +160,7 @@ fn a_cloned_agent_is_reported() {
 fn unacknowledged_batches_survive_a_rollback_and_an_upgrade_in_a_mixed_mesh() {
     let mut broker = Broker::start(Kind::RabbitMq);
     let mut mesh = AckedMesh::start(&broker, &[ACKS]);
-    let old = programs::released("0e37ac4c");
+    let old_binary = programs::released("0e37ac4c");
     let topology = PathBuf::from(mesh.file("topology.yaml"));
     mesh.stop_consumers();
     mesh.fill_queue();
@@ -160,9 +168,11 @@ fn unacknowledged_batches_survive_a_rollback_and_an_upgrade_in_a_mixed_mesh() {
     for (number, name) in ["us", "asia"].into_iter().enumerate() {
         mesh.sites[number].kill();
         assert!(command(&["spool", "downgrade", "--dir", &mesh.file(name)]).status.success());
-        mesh.sites[number] = mesh.deployment.start_agent_binary(&old, name, &topology);
+        mesh.sites[number] = mesh.deployment.start_agent_binary(&old_binary, name, &topology);
     }
-    mesh.sites.iter().for_each(|site| drained(site, "eu"));
+    for site in &mesh.sites {
+        drained(site, "eu");
+    }
     broker.purge(&mesh.queue);
 
     mesh.sites[0].kill();
@@ -173,7 +183,7 @@ fn unacknowledged_batches_survive_a_rollback_and_an_upgrade_in_a_mixed_mesh() {
 
     assert!(command(&["spool", "downgrade", "--dir", &mesh.file("c2")]).status.success());
     mesh.consumers =
-        vec![mesh.start_consumer(0, &binary(), &topology), mesh.start_consumer(1, &old, &topology)];
+        vec![mesh.start_consumer(0, &binary(), &topology), mesh.start_consumer(1, &old_binary, &topology)];
     mesh.completes();
     mesh.reports_no_loss();
 }

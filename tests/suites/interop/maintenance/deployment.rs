@@ -53,11 +53,20 @@ fn list<'a>(status: &'a Value, key: &str) -> &'a [Value] {
     status[key].as_array().map_or(&[], Vec::as_slice)
 }
 
+/// Whether a consumer's status shows a watermark for `origin` that is later than `time_ms`.
+fn has_watermark_after(status: &Value, origin: &str, time_ms: i64) -> bool {
+    list(status, "complete")
+        .iter()
+        .filter(|watermark| watermark["origin"] == origin)
+        .filter_map(|watermark| watermark["until_ms"].as_i64())
+        .any(|until_ms| until_ms > time_ms)
+}
+
 impl MaintenanceHosts {
     /// Starts all nodes, with certificates that are valid for this many `days`.
     pub(super) fn start(days: u32) -> Self {
         let names = [&CONSUMERS[..], &AGENTS].concat();
-        let mut all = Self {
+        let mut deployment = Self {
             hosts: names.iter().map(|&name| (name, Host::new(name, "eu"))).collect(),
             brokers: BTreeMap::new(),
             has_acks: true,
@@ -65,24 +74,28 @@ impl MaintenanceHosts {
             sent: Vec::new(),
             workstation: Scratch::new("maintenance"),
         };
+
         let create = reference("3. Create certificates and passcodes", 0);
-        all.on_workstation("mq", &create.replace("-days 365 ", &format!("-days {days} ")));
-        all.on_workstation("mq", "mkdir etc; cp ca.pem mq.pem mq.key etc");
+        deployment.on_workstation("mq", &create.replace("-days 365 ", &format!("-days {days} ")));
+        deployment.on_workstation("mq", "mkdir etc; cp ca.pem mq.pem mq.key etc");
         for name in ADDED_NODES {
-            all.on_workstation(name, "openssl rand -hex 16 >$node.passcode");
+            deployment.on_workstation(name, "openssl rand -hex 16 >$node.passcode");
         }
-        all.add_broker("eu");
-        all.install(&names);
-        all.run(&names, "systemctl start $unit");
-        all
+
+        deployment.add_broker("eu");
+        deployment.install(&names);
+        deployment.run(&names, "systemctl start $unit");
+        deployment
     }
 
     pub(super) fn add_broker(&mut self, name: &'static str) {
-        let (port, etc) = (Port::free(), self.workstation.path().join("etc"));
+        let port = Port::free();
+        let etc = self.workstation.path().join("etc");
         let setup = reference("4. Set up RabbitMQ", 0);
         let tls: String = setup.split_inclusive('\n').filter(|line| line.contains("ssl")).collect();
         let tls =
             tls.replace("61614", &port.address().to_string()).replace("/etc/rabbitmq", etc.to_str().unwrap());
+
         let users = self.workstation.write("users.json", &self.broker_definitions());
         let server = Broker::start_configured(&format!("{tls}load_definitions = {}\n", users.display()));
         self.brokers.insert(name, Mq { server, path: Proxy::before(port.address()), _port: port });
@@ -99,7 +112,9 @@ impl MaintenanceHosts {
         let script = format!(
             "{script}rabbitmqctl add_user {LOGIN} {PASSCODE}; rabbitmqctl set_permissions {LOGIN} . . ."
         );
-        let (mut users, mut permissions) = (Vec::new(), Vec::new());
+
+        let mut users = Vec::new();
+        let mut permissions = Vec::new();
         for line in self.on_workstation("mq", &script).lines() {
             match line.split('\t').collect::<Vec<_>>()[..] {
                 ["add_user", name, password] => users.push(json!({ "name": name, "password": password, "tags": "" })),
@@ -109,6 +124,7 @@ impl MaintenanceHosts {
                 _ => {}
             }
         }
+
         json!({ "vhosts": [{ "name": "/" }], "users": users, "permissions": permissions }).to_string()
     }
 
@@ -126,15 +142,25 @@ impl MaintenanceHosts {
 
     fn topology(&self) -> String {
         let acks = if self.has_acks { ", acks: end-to-end" } else { "" };
-        let broker = |name: &&str| {
+        let mut brokers = String::new();
+        for name in self.brokers.keys() {
             let address = self.broker_address(name);
-            format!("  {name}: {{ urls: ['stomp+tls://{address}'], tls: {{ ca: {ETC}/ca.pem }}{acks} }}\n")
-        };
-        let brokers: String = self.brokers.keys().map(broker).collect();
-        let [agents, consumers] = [false, true].map(|wanted| {
-            let hosts = self.hosts.values().filter(|host| is_consumer(host.name) == wanted);
-            hosts.map(|host| host.entry(&self.graphite.address().to_string())).collect::<String>()
-        });
+            brokers += &format!(
+                "  {name}: {{ urls: ['stomp+tls://{address}'], tls: {{ ca: {ETC}/ca.pem }}{acks} }}\n"
+            );
+        }
+
+        let mut agents = String::new();
+        let mut consumers = String::new();
+        for host in self.hosts.values() {
+            let entry = host.entry(&self.graphite.address().to_string());
+            if is_consumer(host.name) {
+                consumers += &entry;
+            } else {
+                agents += &entry;
+            }
+        }
+
         format!(
             "mesh: acme\n\
              x-tls: &tls {{ cert: {ETC}/node.pem, key: {ETC}/node.key, ca: {ETC}/ca.pem, client_ca: {ETC}/ca.pem }}\n\
@@ -158,10 +184,11 @@ impl MaintenanceHosts {
         for name in names {
             let home = &self.hosts[name].scratch;
             home.write("topology.yaml", &self.topology());
-            for file in ["ca.pem", "NODE.pem", "NODE.key", "NODE.passcode"].map(|it| it.replace("NODE", name))
-            {
+            for template in ["ca.pem", "NODE.pem", "NODE.key", "NODE.passcode"] {
+                let file = template.replace("NODE", name);
                 fs::copy(self.workstation.path().join(&file), home.path().join(&file)).unwrap();
             }
+
             for line in script.lines() {
                 self.produce();
                 self.host(name).run(line);
@@ -189,8 +216,8 @@ impl MaintenanceHosts {
 
     /// Waits for a condition under traffic.
     #[track_caller]
-    pub(super) fn wait(&mut self, what: &str, probe: impl Fn(&Self) -> Result<(), String>) {
-        until_every(Duration::from_secs(1), LIMIT, what, || {
+    pub(super) fn wait(&mut self, description: &str, probe: impl Fn(&Self) -> Result<(), String>) {
+        until_every(Duration::from_secs(1), LIMIT, description, || {
             self.produce();
             probe(self)
         });
@@ -205,39 +232,47 @@ impl MaintenanceHosts {
     /// Waits until Graphite has all points so far and no node shows a warning. No node may list a loss.
     #[track_caller]
     pub(super) fn delivers_without_alarm(&mut self) {
-        let sent = self.sent.len();
-        self.wait("all points", |all| all.has_first(sent));
-        self.wait("no warning", |all| {
-            all.hosts.keys().try_for_each(|name| {
-                let status = all.node(name).status();
+        let sent_count = self.sent.len();
+        self.wait("all points", |deployment| deployment.has_first(sent_count));
+
+        self.wait("no warning", |deployment| {
+            for name in deployment.hosts.keys() {
+                let status = deployment.node(name).status();
                 for key in ["losses", "unverified"] {
                     assert!(list(&status, key).is_empty(), "{key} of {name}: {}", status[key]);
                 }
-                let is_well = list(&status, "problems").iter().all(|it| it["severity"] == "info");
-                when(is_well, format!("{name}: {}", status["problems"]))
-            })
+
+                let has_warning =
+                    list(&status, "problems").iter().any(|problem| problem["severity"] != "info");
+                if has_warning {
+                    return Err(format!("{name}: {}", status["problems"]));
+                }
+            }
+            Ok(())
         });
     }
 
     /// Waits until each site's watermark has passed the present at all its consumers, and checks that it is not early.
     #[track_caller]
     pub(super) fn completes(&mut self) {
-        let (began, sent) = (Clock::system().now_ms(), self.sent.len());
-        self.wait("the watermarks", |all| {
+        let start_ms = Clock::system().now_ms();
+        let sent_count = self.sent.len();
+
+        self.wait("the watermarks", |deployment| {
             let (consumers, sites): (Vec<_>, Vec<_>) =
-                all.hosts.values().partition(|it| is_consumer(it.name));
-            consumers.iter().try_for_each(|consumer| {
-                let status = all.node(consumer.name).status();
-                let has_passed = |site: &&Host| {
-                    list(&status, "complete")
-                        .iter()
-                        .any(|it| it["origin"] == site.name && it["until_ms"].as_i64() > Some(began))
-                };
-                let is_complete = sites.iter().filter(|site| site.broker == consumer.broker).all(has_passed);
-                when(is_complete, format!("{}: {}", consumer.name, status["complete"]))
-            })
+                deployment.hosts.values().partition(|host| is_consumer(host.name));
+            for consumer in consumers {
+                let status = deployment.node(consumer.name).status();
+                for site in &sites {
+                    if site.broker == consumer.broker && !has_watermark_after(&status, site.name, start_ms) {
+                        return Err(format!("{}: {}", consumer.name, status["complete"]));
+                    }
+                }
+            }
+            Ok(())
         });
-        self.has_first(sent).unwrap();
+
+        self.has_first(sent_count).unwrap();
     }
 
     /// Checks the outcome that every recipe promises.
@@ -245,7 +280,8 @@ impl MaintenanceHosts {
     pub(super) fn is_healthy(&mut self) {
         self.completes();
         self.delivers_without_alarm();
+
         let check = recipe("Apply a topology", 1);
-        self.wait("the manual's check", |all| all.hosts["consumer-1"].shell(&check).map(drop));
+        self.wait("the manual's check", |deployment| deployment.hosts["consumer-1"].shell(&check).map(drop));
     }
 }

@@ -21,9 +21,9 @@ packetboat() { "$binary" "$@"; }
 rabbitmqctl() { (IFS=$'\t'; echo "$*"); }
 "#;
 
-/// Runs `script` in `folder`, with `$node` set. Returns its output.
-pub(super) fn shell(folder: &Path, binary: &Path, node: &str, script: &str) -> Result<String, String> {
-    let local = [
+/// Runs `script` in `dir`, with `$node` set. Returns its output.
+pub(super) fn shell(dir: &Path, binary: &Path, node: &str, script: &str) -> Result<String, String> {
+    let replacements = [
         (" -g packetboat", ""),
         (" -g rabbitmq", ""),
         ("/etc/packetboat", "etc"),
@@ -33,13 +33,19 @@ pub(super) fn shell(folder: &Path, binary: &Path, node: &str, script: &str) -> R
         ("$node.example.net", "localhost,IP:127.0.0.1"),
         ("$name.example.net", "localhost,IP:127.0.0.1"),
     ];
-    let script = local.iter().fold(script.to_owned(), |script, (from, to)| script.replace(from, to));
+    let mut script = script.to_owned();
+    for (original, replacement) in replacements {
+        script = script.replace(original, replacement);
+    }
+
     let mut bash = Command::new("bash");
-    bash.args(["-euc", &format!("{SHIMS}{script}")]).current_dir(folder);
-    bash.env("STATE_DIRECTORY", folder.join("lib").join(node));
+    bash.args(["-euc", &format!("{SHIMS}{script}")]).current_dir(dir);
+    bash.env("STATE_DIRECTORY", dir.join("lib").join(node));
     let output = bash.env("node", node).env("binary", binary).output().unwrap();
-    let [printed, errors] = [&output.stdout, &output.stderr].map(|bytes| text(bytes));
-    if output.status.success() { Ok(printed) } else { Err(format!("{node}: {script}\n{printed}{errors}")) }
+
+    let stdout = text(&output.stdout);
+    let stderr = text(&output.stderr);
+    if output.status.success() { Ok(stdout) } else { Err(format!("{node}: {script}\n{stdout}{stderr}")) }
 }
 
 pub(super) fn is_consumer(name: &str) -> bool {
@@ -64,6 +70,7 @@ impl Host {
     pub(super) fn new(name: &'static str, broker: &'static str) -> Self {
         let scratch = Scratch::new(&format!("maintenance-{name}"));
         fs::create_dir(scratch.path().join("etc")).unwrap();
+
         let [graphite, https, http] = std::array::from_fn(|_| Port::free());
         let has_producers = !is_consumer(name);
         Self {
@@ -89,19 +96,21 @@ impl Host {
         let Self { name, broker, .. } = self;
         let login = format!("login: {name}, passcode_file: {ETC}/eu.passcode");
         let mut listen = vec![format!("http: '{}'", self.http.address())];
-        let mut keys = Vec::new();
+        let mut settings = Vec::new();
+
         if *name != "dmz" {
             listen.push(format!("https: '{}'", self.https.address()));
-            keys.push("host: localhost, tls: *tls".to_owned());
+            settings.push("host: localhost, tls: *tls".to_owned());
         }
         if is_consumer(name) {
-            keys.push(format!("from: {broker}, {login}, graphite: '{database}'"));
+            settings.push(format!("from: {broker}, {login}, graphite: '{database}'"));
         } else {
             listen.push(format!("graphite: '{}'", self.graphite.address()));
-            keys.push(format!("spool: {{ dir: {} }}", self.state_dir()));
-            keys.push(format!("forward: {{ to: {broker}, encoding: zstd, {login} }}"));
+            settings.push(format!("spool: {{ dir: {} }}", self.state_dir()));
+            settings.push(format!("forward: {{ to: {broker}, encoding: zstd, {login} }}"));
         }
-        format!("  {name}: {{ {}, listen: {{ {} }} }}\n", keys.join(", "), listen.join(", "))
+
+        format!("  {name}: {{ {}, listen: {{ {} }} }}\n", settings.join(", "), listen.join(", "))
     }
 
     pub(super) fn shell(&self, script: &str) -> Result<String, String> {
@@ -117,27 +126,37 @@ impl Host {
             }
             ["systemctl", "reload", "$unit"] => self.reload(),
             ["apt", "install", ..] => self.binary.clone_from(&self.package),
-            ["dpkg", "--extract", _, to] => {
-                self.run(&format!("mkdir -p {to}/usr/bin; ln -s {} {to}/usr/bin/", self.package.display()));
+            ["dpkg", "--extract", _, target_dir] => {
+                self.run(&format!(
+                    "mkdir -p {target_dir}/usr/bin; ln -s {} {target_dir}/usr/bin/",
+                    self.package.display()
+                ));
             }
             ["systemctl" | "apt" | "dpkg", ..] => panic!("the test cannot emulate `{line}`"),
             // The check times out if the broker is slow to respond.
-            [.., "check", _, "--node", _] => drop(until(LIMIT, line, || self.shell(line))),
-            _ => drop(self.shell(line).unwrap()),
+            [.., "check", _, "--node", _] => {
+                until(LIMIT, line, || self.shell(line));
+            }
+            _ => {
+                self.shell(line).unwrap();
+            }
         }
     }
 
     fn start(&mut self) {
         fs::create_dir_all(self.state_dir()).unwrap();
-        let folder = self.scratch.path();
+
+        let dir = self.scratch.path();
+        let role = if is_consumer(self.name) { "consumer" } else { "agent" };
         let mut node = Packetboat::start_binary(
             &self.binary,
-            &[if is_consumer(self.name) { "consumer" } else { "agent" }, self.name],
-            &folder.join("etc/topology.yaml"),
+            &[role, self.name],
+            &dir.join("etc/topology.yaml"),
             self.http.address(),
             &self.scratch,
-            &["env", "-C", folder.to_str().unwrap(), &format!("STATE_DIRECTORY={}", self.state_dir())],
+            &["env", "-C", dir.to_str().unwrap(), &format!("STATE_DIRECTORY={}", self.state_dir())],
         );
+
         if is_consumer(self.name) {
             node.answers();
         } else {
@@ -149,8 +168,9 @@ impl Host {
     fn reload(&mut self) {
         let node = self.node.as_mut().unwrap();
         let reloads = |node: &Packetboat| node.log().matches("topology reloaded").count();
-        let before = reloads(node);
+        let previous_reloads = reloads(node);
+
         node.signal(Signal::HUP);
-        until(LIMIT, "the reload", || when(reloads(node) > before, node.log()));
+        until(LIMIT, "the reload", || when(reloads(node) > previous_reloads, node.log()));
     }
 }

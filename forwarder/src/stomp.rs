@@ -78,7 +78,7 @@ pub enum ConnectError {
     #[error(transparent)]
     Files(#[from] FileError),
     /// Every endpoint failed.
-    #[error("{}", listed(failures))]
+    #[error("{}", format_endpoint_errors(failures))]
     Upstream {
         /// The endpoints with their errors, in failover order.
         failures: Vec<(Endpoint, EndpointError)>,
@@ -102,29 +102,42 @@ pub enum EndpointError {
     Handshake(#[from] HandshakeError),
 }
 
-impl Fault for ConnectError {
-    fn fault(&self) -> LinkFault {
-        let Self::Upstream { failures } = self else { return FaultKind::Credentials.into() };
-        let faults = failures.iter().map(|(endpoint, error)| {
-            let kind = match error {
-                EndpointError::Dial(unreachable) => unreachable.fault().kind,
-                EndpointError::Proxy(_) => FaultKind::Proxy,
-                EndpointError::Tls(_) => FaultKind::Credentials,
-                EndpointError::Handshake(error) => error.fault().kind,
-            };
-            kind.at(endpoint)
-        });
-        faults.min_by_key(|fault| fault.kind).unwrap_or_default()
+impl EndpointError {
+    fn kind(&self) -> FaultKind {
+        match self {
+            Self::Dial(unreachable) => unreachable.fault().kind,
+            Self::Proxy(_) => FaultKind::Proxy,
+            Self::Tls(_) => FaultKind::Credentials,
+            Self::Handshake(error) => error.fault().kind,
+        }
     }
 }
 
-fn listed(failures: &[(Endpoint, EndpointError)]) -> String {
-    let text = |(endpoint, error): &(Endpoint, EndpointError)| match error {
-        // These errors already include the endpoint.
-        EndpointError::Dial(_) | EndpointError::Proxy(_) => error.to_string(),
-        EndpointError::Tls(_) | EndpointError::Handshake(_) => format!("{endpoint}: {error}"),
-    };
-    failures.iter().map(text).collect::<Vec<_>>().join("; ")
+impl Fault for ConnectError {
+    fn fault(&self) -> LinkFault {
+        match self {
+            Self::Login(_) | Self::Files(_) => FaultKind::Credentials.into(),
+            // The kinds are ordered by precedence.
+            Self::Upstream { failures } => failures
+                .iter()
+                .map(|(endpoint, error)| error.kind().at(endpoint))
+                .min_by_key(|cause| cause.kind)
+                .unwrap_or_default(),
+        }
+    }
+}
+
+fn format_endpoint_errors(failures: &[(Endpoint, EndpointError)]) -> String {
+    let mut messages = Vec::new();
+    for (endpoint, error) in failures {
+        let message = match error {
+            // These errors already include the endpoint.
+            EndpointError::Dial(_) | EndpointError::Proxy(_) => error.to_string(),
+            EndpointError::Tls(_) | EndpointError::Handshake(_) => format!("{endpoint}: {error}"),
+        };
+        messages.push(message);
+    }
+    messages.join("; ")
 }
 
 /// Connects to the first endpoint of `upstream` that accepts the session, in failover order. If TLS is configured, its
@@ -140,17 +153,23 @@ pub async fn connect(
         None => None,
     };
     let options = ConnectOptions { login, tls, proxy: upstream.proxy.as_ref(), settings };
+
     let mut failures = Vec::new();
     for endpoint in &upstream.endpoints {
-        match options.enter(endpoint).await {
+        let error = match options.enter(endpoint).await {
             Ok(connection) => return Ok(connection),
-            Err(error) => failures.push((endpoint.clone(), error)),
-        }
-        // The other endpoints use the same proxy.
-        if let Some((_, EndpointError::Proxy(ProxyError::ToProxy { .. }))) = failures.last() {
+            Err(error) => error,
+        };
+        tracing::debug!(%endpoint, "could not open a session with this endpoint");
+
+        let has_proxy_failed = matches!(error, EndpointError::Proxy(ProxyError::ToProxy { .. }));
+        failures.push((endpoint.clone(), error));
+        if has_proxy_failed {
+            // The other endpoints use the same proxy.
             break;
         }
     }
+
     Err(ConnectError::Upstream { failures })
 }
 
@@ -165,40 +184,45 @@ struct ConnectOptions<'a> {
 impl ConnectOptions<'_> {
     /// Logs in at one endpoint. If the login is rejected, tries the other encodings of the credentials.
     async fn enter(&self, endpoint: &Endpoint) -> Result<Connection<Transport>, EndpointError> {
-        let mut refusal = String::new();
-        for (login, spelling) in self.login.ways() {
-            match self.enter_as(endpoint, &login, spelling).await {
-                Err(EndpointError::Handshake(HandshakeError::Refused(text))) => refusal = text,
-                other => return other,
+        let mut last_rejection = String::new();
+        for (login, escaping) in self.login.ways() {
+            match self.enter_as(endpoint, &login, escaping).await {
+                Err(EndpointError::Handshake(HandshakeError::Refused(text))) => last_rejection = text,
+                result => return result,
             }
         }
-        Err(HandshakeError::Refused(refusal).into())
+
+        Err(HandshakeError::Refused(last_rejection).into())
     }
 
     async fn enter_as(
         &self,
         endpoint: &Endpoint,
         login: &Login,
-        spelling: Spelling,
+        escaping: Spelling,
     ) -> Result<Connection<Transport>, EndpointError> {
         let settings = self.settings;
         let (stream, path) = match self.proxy {
             Some(proxy) => dial::tunnel(proxy, endpoint, settings.connect_timeout).await?,
             None => dial::dial_watched(endpoint, settings.connect_timeout).await?,
         };
+
+        // The TLS handshake and the STOMP handshake share one deadline.
         let deadline = Instant::now() + settings.handshake_timeout;
         let transport = match &self.tls {
             None => Transport::Left(stream),
             Some(files) => match timeout_at(deadline, files.begin_at(stream, endpoint)).await {
-                Ok(begun) => Transport::Right(Box::new(begun?)),
+                Ok(tls_stream) => Transport::Right(Box::new(tls_stream?)),
                 Err(_) => return Err(TlsError::Silent(settings.handshake_timeout).into()),
             },
         };
+
         let peer = endpoint.to_string();
-        // The TLS handshake and the STOMP handshake share one deadline.
-        let opened =
-            timeout_at(deadline, Connection::open(transport, &peer, login, spelling, settings)).await;
-        Ok(opened.map_err(|_| HandshakeError::Timeout(settings.handshake_timeout))??.over(path))
+        let handshake = Connection::open(transport, &peer, login, escaping, settings);
+        match timeout_at(deadline, handshake).await {
+            Ok(connection) => Ok(connection?.over(path)),
+            Err(_) => Err(HandshakeError::Timeout(settings.handshake_timeout).into()),
+        }
     }
 }
 

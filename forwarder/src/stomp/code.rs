@@ -96,76 +96,123 @@ impl FrameCode {
     /// Appends the encoded form of `frame`, which may have newlines after its NUL. Frames must reach the peer in the
     /// order they were encoded.
     pub fn put(&mut self, frame: &[u8], out: &mut Vec<u8>) {
-        let Some((whole, head, body)) = split(frame) else { return out.extend_from_slice(frame) };
-        let mut code = crc32c(whole).to_le_bytes().to_vec();
-        put_length(std::mem::take(&mut self.untold), &mut code);
-        put_text(&self.sent_heads.encode(head), &mut code);
-        if !body.is_empty() {
-            let held = self.encoder.table_bytes() + self.encoder.room();
-            let wanted = self.granted.min(BATCH_TABLE_BYTES.saturating_sub(self.encoder.room()));
-            let more = self.encoder_share.hold(held, wanted);
-            self.granted -= more;
-            self.encoder.grant(more);
-            self.encoder.put(body, &mut code);
-            self.encoder.flush(&mut code);
+        let Some(frame) = EncodableFrame::parse(frame) else {
+            out.extend_from_slice(frame);
+            return;
+        };
+
+        // The payload consists of the checksum, our grant to the peer, the head and the body.
+        let mut payload = crc32c(frame.bytes).to_le_bytes().to_vec();
+        let grant = std::mem::take(&mut self.untold);
+        put_length(grant, &mut payload);
+        put_text(&self.sent_heads.encode(frame.head), &mut payload);
+        if !frame.body.is_empty() {
+            self.grant_encoder_memory();
+            self.encoder.put(frame.body, &mut payload);
+            self.encoder.flush(&mut payload);
         }
+
         out.push(MAGIC);
-        put_text(&code, out);
+        put_text(&payload, out);
+    }
+
+    /// Gives the encoder enough dictionary memory for one batch, as far as the peer's grants and the budget allow.
+    fn grant_encoder_memory(&mut self) {
+        let free_bytes = self.encoder.room();
+        let reserved_bytes = self.encoder.table_bytes() + free_bytes;
+        let missing_bytes = BATCH_TABLE_BYTES.saturating_sub(free_bytes);
+
+        let grant = self.encoder_share.hold(reserved_bytes, missing_bytes.min(self.granted));
+        self.granted -= grant;
+        self.encoder.grant(grant);
     }
 
     /// Decodes the encoded frame at the start of `bytes`. Returns `None` if it is incomplete. Each frame must be
     /// decoded exactly once, and none after an error.
     pub fn take(&mut self, bytes: &[u8]) -> Result<Option<Restored>, SeriesError> {
         let mut rest = bytes.get(1..).unwrap_or_default();
-        let mut code = match take_length(&mut rest) {
-            Ok(length @ ..=CODE_BYTES_MAX) => match rest.split_off(..length) {
-                Some(code) => code,
-                None => return Ok(None),
-            },
+        let payload_length = match take_length(&mut rest) {
+            Ok(length) if length <= CODE_BYTES_MAX => length,
+            // The length prefix itself is incomplete.
             Err(_) if bytes.len() <= LENGTH_BYTES_MAX => return Ok(None),
             _ => return Err(SeriesError::Damaged),
         };
-        let crc = code.split_off(..size_of::<u32>()).ok_or(SeriesError::Damaged)?;
-        self.granted = self.granted.saturating_add(take_length(&mut code)?);
-        let mut frame = self.received_heads.decode(take_text(&mut code)?, HEAD_BYTES_MAX)?;
+        let Some(mut payload) = rest.split_off(..payload_length) else { return Ok(None) };
+
+        let checksum = payload.split_off(..size_of::<u32>()).ok_or(SeriesError::Damaged)?;
+        let grant = take_length(&mut payload)?;
+        self.granted = self.granted.saturating_add(grant);
+
+        let encoded_head = take_text(&mut payload)?;
+        let mut frame = self.received_heads.decode(encoded_head, HEAD_BYTES_MAX)?;
         let head_bytes = frame.len();
-        if !code.is_empty() {
-            self.decoder.take(&mut code, BATCH_RAW_BYTES_MAX, &mut frame)?;
+
+        let has_body = !payload.is_empty();
+        if has_body {
+            self.decoder.take(&mut payload, BATCH_RAW_BYTES_MAX, &mut frame)?;
             self.grant();
         }
         frame.reserve_exact(1);
         frame.push(0);
-        if !code.is_empty() || crc32c(&frame).to_le_bytes() != crc {
+
+        let has_trailing_bytes = !payload.is_empty();
+        if has_trailing_bytes || crc32c(&frame).to_le_bytes() != checksum {
             return Err(SeriesError::Damaged);
         }
+
         self.has_received = true;
         Ok(Some(Restored { frame, head_bytes, code_bytes: bytes.len() - rest.len() }))
     }
 
     /// Grants more memory once the peer has used half of its grant.
     fn grant(&mut self) {
-        let (table, room) = (self.decoder.table_bytes(), self.decoder.room());
+        let dictionary_bytes = self.decoder.table_bytes();
+        let free_bytes = self.decoder.room();
+
         // The first frames are sent before any grant.
-        let lacking = if table == 0 {
+        let shortfall = if dictionary_bytes == 0 {
             0
         } else {
             self.decoder.unkept().min(BATCH_LINES_MAX as usize) * GRANT_BYTES_PER_UNKEPT
         };
         // This is an estimate and grants cannot be revoked, so use only a small part of the shared budget.
-        let lacking = lacking.min(self.decoder_share.free() / GUESSES_OF_FREE_ROOM);
-        let enough = (table / 2).max(GRANT_BYTES_MIN).max(lacking).min(TABLE_BYTES_MAX.saturating_sub(table));
-        let more = self.decoder_share.hold(table + room, if room <= enough / 2 { enough - room } else { 0 });
-        self.decoder.grant(more);
-        self.untold += more;
+        let speculative_grant = shortfall.min(self.decoder_share.free() / GUESSES_OF_FREE_ROOM);
+        let regular_grant = (dictionary_bytes / 2).max(GRANT_BYTES_MIN);
+        let max_grant = TABLE_BYTES_MAX.saturating_sub(dictionary_bytes);
+        let target_free_bytes = regular_grant.max(speculative_grant).min(max_grant);
+
+        let is_half_used = free_bytes <= target_free_bytes / 2;
+        let missing_bytes = if is_half_used { target_free_bytes - free_bytes } else { 0 };
+
+        let grant = self.decoder_share.hold(dictionary_bytes + free_bytes, missing_bytes);
+        self.decoder.grant(grant);
+        self.untold += grant;
     }
 }
 
-/// Returns the frame up to its NUL, the head and the body. `None` if the frame cannot be encoded.
-fn split(frame: &[u8]) -> Option<(&[u8], &[u8], &[u8])> {
-    let whole = frame.trim_ascii_end();
-    let (head, rest) = whole.split_at(memchr::memmem::find(whole, b"\n\n")? + 2);
-    let body = rest.strip_suffix(b"\0")?;
-    (head.len() <= HEAD_BYTES_MAX && body.len() <= BATCH_RAW_BYTES_MAX).then_some((whole, head, body))
+/// An ordinary frame that is within the size limits for encoding.
+struct EncodableFrame<'a> {
+    /// The head, the body and the NUL.
+    bytes: &'a [u8],
+    head: &'a [u8],
+    body: &'a [u8],
+}
+
+impl<'a> EncodableFrame<'a> {
+    /// Returns `None` if the frame cannot be encoded.
+    fn parse(frame: &'a [u8]) -> Option<Self> {
+        const HEAD_TERMINATOR: &[u8] = b"\n\n";
+
+        let bytes = frame.trim_ascii_end();
+        let head_length = memchr::memmem::find(bytes, HEAD_TERMINATOR)? + HEAD_TERMINATOR.len();
+        let (head, rest) = bytes.split_at(head_length);
+        let body = rest.strip_suffix(b"\0")?;
+
+        if head.len() > HEAD_BYTES_MAX || body.len() > BATCH_RAW_BYTES_MAX {
+            return None;
+        }
+        Some(Self { bytes, head, body })
+    }
 }
 
 #[cfg(test)]

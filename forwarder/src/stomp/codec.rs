@@ -74,9 +74,12 @@ impl Connected {
 
     /// Whether the upstream is a node that accepts `encoding` from this node.
     pub(crate) fn takes(&self, encoding: &str) -> bool {
-        let header = |name| self.headers.get(name).unwrap_or_default();
-        header("packetboat-wire") == WIRE_VERSION
-            && header("packetboat-encodings").split(',').any(|taken| taken.trim() == encoding)
+        if self.headers.get("packetboat-wire") != Some(WIRE_VERSION) {
+            return false;
+        }
+
+        let encodings = self.headers.get("packetboat-encodings").unwrap_or_default();
+        encodings.split(',').any(|name| name.trim() == encoding)
     }
 
     /// Whether the upstream is RabbitMQ. An unidentified broker counts as RabbitMQ, which can hide its name.
@@ -87,7 +90,9 @@ impl Connected {
     /// The major and minor version, if the upstream identifies itself as RabbitMQ.
     pub(crate) fn rabbitmq_version(&self) -> Option<(u32, u32)> {
         let mut numbers = self.server.as_deref()?.strip_prefix("RabbitMQ/")?.split('.');
-        Some((numbers.next()?.parse().ok()?, numbers.next()?.parse().ok()?))
+        let major = numbers.next()?.parse().ok()?;
+        let minor = numbers.next()?.parse().ok()?;
+        Some((major, minor))
     }
 }
 
@@ -144,15 +149,22 @@ pub(super) fn put_nack(token: &AckToken, reason: &str, version: Version, out: &m
     put_answer("NACK", token, &[("packetboat-reason", one_line(reason).as_bytes())], version, out);
 }
 
-fn put_answer(command: &str, token: &AckToken, more: &[(&str, &[u8])], version: Version, out: &mut BytesMut) {
-    let mut headers = more.to_vec();
+fn put_answer(
+    command: &str,
+    token: &AckToken,
+    extra_headers: &[(&str, &[u8])],
+    version: Version,
+    out: &mut BytesMut,
+) {
+    let mut headers = extra_headers.to_vec();
     match token {
         AckToken::Ack(id) => headers.push(("id", id.as_bytes())),
         AckToken::MessageId { message_id, subscription } => {
-            headers
-                .extend([("message-id", message_id.as_bytes()), ("subscription", subscription.as_bytes())]);
+            headers.push(("message-id", message_id.as_bytes()));
+            headers.push(("subscription", subscription.as_bytes()));
         }
     }
+
     put_head(version, command, &headers, out);
     out.put_u8(0);
 }
@@ -171,16 +183,25 @@ fn put_frame<'a>(
     out: &mut Outbox,
 ) {
     let mut frame = BytesMut::with_capacity(OWN_HEAD_BYTES);
-    let written = ClientCodec.encode(content.into(), &mut frame);
-    debug_assert!(written.is_ok(), "tokio-stomp's encoder has no way to fail");
-    let (command, rest) = frame.split_at(memchr::memchr(b'\n', &frame).map_or(0, |line_end| line_end + 1));
-    out.end().put_slice(command);
-    headers.into_iter().for_each(|(name, value)| version.put_header(name, value.as_bytes(), out.end()));
+    let result = ClientCodec.encode(content.into(), &mut frame);
+    debug_assert!(result.is_ok(), "tokio-stomp's encoder has no way to fail");
+
+    let command_end = memchr::memchr(b'\n', &frame).map_or(0, |line_end| line_end + 1);
+    let (command_line, rest) = frame.split_at(command_end);
+    let rest_of_head = rest.strip_suffix(b"\0").unwrap_or(rest);
+
+    out.end().put_slice(command_line);
+    for (name, value) in headers {
+        version.put_header(name, value.as_bytes(), out.end());
+    }
     if let Some(body) = body {
         version.put_header("content-length", body.len().to_string().as_bytes(), out.end());
     }
-    out.end().put_slice(rest.strip_suffix(b"\0").unwrap_or(rest));
-    body.into_iter().for_each(|body| out.put_body(body));
+    out.end().put_slice(rest_of_head);
+
+    if let Some(body) = body {
+        out.put_body(body);
+    }
     out.end().put_u8(0);
 }
 
@@ -188,60 +209,76 @@ fn put_frame<'a>(
 pub(super) fn read(frame: RawFrame, version: Version) -> Result<Frame, FrameError> {
     let command = head::command(&frame.head);
     // CONNECTED is not escaped in any version, so it is read like STOMP 1.0.
-    let escapes = if command == b"CONNECTED" { Version::V1_0 } else { version };
-    let mut headers = Headers::read(&frame.head, escapes);
-    Ok(match command {
-        b"CONNECTED" => Frame::Connected(Connected {
-            version: chosen_version(headers.take("version"))?,
-            server: headers.take("server"),
-            heart_beat: headers.take("heart-beat"),
-            headers,
-        }),
-        b"MESSAGE" => {
-            let id = needed(&mut headers, "message-id")?;
-            let destination = needed(&mut headers, "destination")?;
-            // STOMP 1.0 may leave it out.
-            let subscription = headers.take("subscription").unwrap_or_default();
-            let ack = match (version, headers.get("ack")) {
-                (Version::V1_2, ack) => AckToken::Ack(ack.unwrap_or(&id).to_owned()),
-                _ => AckToken::MessageId { message_id: id.clone(), subscription: subscription.clone() },
-            };
-            let frame_bytes = frame.head.len() + frame.body.len() + frame.cut_bytes + 1;
-            Frame::Message(Message {
-                id,
-                destination,
-                subscription,
-                headers,
-                ack,
-                body: frame.body,
-                cut_bytes: frame.cut_bytes,
-                frame_bytes,
-            })
-        }
-        b"RECEIPT" => Frame::Receipt(ReceiptFrame {
-            id: needed(&mut headers, "receipt-id")?,
-            refused: headers.get("packetboat-refused").map(one_line),
-            refused_lines: headers
-                .get("packetboat-refused-lines")
-                .and_then(|lines| lines.parse().ok())
-                .unwrap_or(0),
-        }),
-        b"ERROR" => {
-            let text = error_text(headers.take("message"), &frame.body);
-            match headers.take("packetboat-refused").and(headers.take("receipt-id")) {
-                Some(receipt) => Frame::Refused { receipt, text },
-                None => Frame::Error(text),
-            }
-        }
-        other => return Err(FrameError::Command(other.escape_ascii().to_string())),
+    let escape_version = if command == b"CONNECTED" { Version::V1_0 } else { version };
+    let headers = Headers::read(&frame.head, escape_version);
+
+    match command {
+        b"CONNECTED" => parse_connected_frame(headers).map(Frame::Connected),
+        b"MESSAGE" => parse_message_frame(frame, headers, version).map(Frame::Message),
+        b"RECEIPT" => parse_receipt_frame(headers).map(Frame::Receipt),
+        b"ERROR" => Ok(parse_error_frame(headers, &frame.body)),
+        _ => Err(FrameError::Command(command.escape_ascii().to_string())),
+    }
+}
+
+fn parse_connected_frame(mut headers: Headers) -> Result<Connected, FrameError> {
+    let version = chosen_version(headers.take("version"))?;
+    let server = headers.take("server");
+    let heart_beat = headers.take("heart-beat");
+    Ok(Connected { version, server, heart_beat, headers })
+}
+
+fn parse_message_frame(
+    frame: RawFrame,
+    mut headers: Headers,
+    version: Version,
+) -> Result<Message, FrameError> {
+    let id = needed(&mut headers, "message-id")?;
+    let destination = needed(&mut headers, "destination")?;
+    // STOMP 1.0 may leave it out.
+    let subscription = headers.take("subscription").unwrap_or_default();
+
+    let ack = if version == Version::V1_2 {
+        AckToken::Ack(headers.get("ack").unwrap_or(&id).to_owned())
+    } else {
+        AckToken::MessageId { message_id: id.clone(), subscription: subscription.clone() }
+    };
+
+    // The size includes the final NUL.
+    let frame_bytes = frame.head.len() + frame.body.len() + frame.cut_bytes + 1;
+    Ok(Message {
+        id,
+        destination,
+        subscription,
+        headers,
+        ack,
+        body: frame.body,
+        cut_bytes: frame.cut_bytes,
+        frame_bytes,
     })
+}
+
+fn parse_receipt_frame(mut headers: Headers) -> Result<ReceiptFrame, FrameError> {
+    let id = needed(&mut headers, "receipt-id")?;
+    let reason = headers.get("packetboat-refused").map(one_line);
+    let line_count = headers.get("packetboat-refused-lines").and_then(|count| count.parse().ok());
+    Ok(ReceiptFrame { id, refused: reason, refused_lines: line_count.unwrap_or(0) })
+}
+
+fn parse_error_frame(mut headers: Headers, body: &Bytes) -> Frame {
+    let text = error_text(headers.take("message"), body);
+    let is_batch_rejection = headers.get("packetboat-refused").is_some();
+
+    match headers.take("receipt-id") {
+        Some(receipt) if is_batch_rejection => Frame::Refused { receipt, text },
+        _ => Frame::Error(text),
+    }
 }
 
 /// Parses the version in CONNECTED. STOMP 1.0 servers omit it.
 fn chosen_version(name: Option<String>) -> Result<Version, FrameError> {
     let Some(name) = name else { return Ok(Version::V1_0) };
-    let chosen = Version::ALL.into_iter().find(|version| version.as_str() == name.trim());
-    chosen.ok_or(FrameError::Version(name))
+    Version::ALL.into_iter().find(|version| version.as_str() == name.trim()).ok_or(FrameError::Version(name))
 }
 
 fn needed(headers: &mut Headers, name: &'static str) -> Result<String, FrameError> {
@@ -252,24 +289,27 @@ fn needed(headers: &mut Headers, name: &'static str) -> Result<String, FrameErro
 fn error_text(message: Option<String>, body: &Bytes) -> String {
     let body = String::from_utf8_lossy(body);
     let detail = body.lines().find(|line| !line.trim().is_empty()).unwrap_or_default();
-    let all = match message {
+    let text = match message {
         Some(message) if detail.contains(&message) => detail.to_owned(),
         Some(message) if detail.is_empty() => message,
         Some(message) => format!("{message}: {detail}"),
         None => detail.to_owned(),
     };
-    match one_line(&all) {
-        line if line.is_empty() => "ERROR without a message".to_owned(),
-        line => line,
+
+    let line = one_line(&text);
+    if line.is_empty() {
+        return "ERROR without a message".to_owned();
     }
+    line
 }
 
 /// Puts the text on one line, with at most [`TEXT_CHARS_MAX`] characters.
 fn one_line(text: &str) -> String {
     let words = text.split(|c: char| c.is_whitespace() || c.is_control()).filter(|word| !word.is_empty());
     let line = words.collect::<Vec<_>>().join(" ");
+
     match line.char_indices().nth(TEXT_CHARS_MAX) {
-        Some((cut, _)) => format!("{}...", &line[..cut]),
+        Some((end, _)) => format!("{}...", &line[..end]),
         None => line,
     }
 }

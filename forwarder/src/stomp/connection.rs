@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep_until, timeout};
 use super::code::FrameCode;
 use super::codec::{self, Connected, Frame, ReceiptFrame};
 use super::heartbeat::{Beats, HeartbeatTimer};
-use super::inbox::{FrameLimits, Inbox};
+use super::inbox::{FrameError, FrameLimits, Inbox};
 use super::outbox::Outbox;
 use super::{AckToken, Headers, Login, Message, Spelling, StompSettings, Version, refusal};
 use crate::dial::path::{PathWatch, Progress, Traffic, VANISHED_AFTER};
@@ -71,6 +71,12 @@ pub enum StompEnd {
     Malformed(String),
 }
 
+impl From<FrameError> for StompEnd {
+    fn from(error: FrameError) -> Self {
+        Self::Malformed(error.to_string())
+    }
+}
+
 impl Fault for StompEnd {
     fn fault(&self) -> LinkFault {
         match self {
@@ -111,7 +117,7 @@ impl Fault for HandshakeError {
             Self::Drained => FaultKind::Drained.into(),
             Self::Answer(_) => FaultKind::WrongPort.into(),
             Self::Lost(StompEnd::Closed(_)) => FaultKind::HungUp.into(),
-            Self::Lost(end) => end.fault(),
+            Self::Lost(error) => error.fault(),
             Self::Timeout(_) | Self::Value(_) => LinkFault::default(),
         }
     }
@@ -137,9 +143,16 @@ pub struct Connection<S> {
     timer: HeartbeatTimer,
     /// `None` if the stream is not a socket.
     path: Option<PathWatch>,
+    /// When data was last seen in transit over a slow path.
     leaving_at: Option<Instant>,
-    /// The first write error, and the deadline for reading the peer's last frames.
-    write_failed: Option<(String, Instant)>,
+    write_failed: Option<WriteFailure>,
+}
+
+/// The first write error of a connection.
+struct WriteFailure {
+    error: String,
+    /// The deadline for reading the peer's last frames.
+    read_deadline: Instant,
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
@@ -148,19 +161,30 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         stream: S,
         peer: &str,
         login: &Login,
-        spelling: Spelling,
+        escaping: Spelling,
         settings: &StompSettings,
     ) -> Result<Self, HandshakeError> {
-        let connect = login.frame(spelling, settings.heart_beat).map_err(HandshakeError::Value)?;
+        let connect_frame = login.frame(escaping, settings.heart_beat).map_err(HandshakeError::Value)?;
         let mut connection = Self::raw(stream, peer, settings);
-        connection.outbox.end().extend_from_slice(&connect);
-        let answer = timeout(settings.handshake_timeout, connection.frame()).await;
-        let connected = connected(answer.map_err(|_| HandshakeError::Timeout(settings.handshake_timeout))?)?;
-        let theirs = connected.heart_beat.as_deref().filter(|_| connected.version > Version::V1_0);
-        connection.timer.beats = Beats::agreed(settings.heart_beat, theirs).ok_or_else(|| {
-            HandshakeError::Answer(format!("heart-beat `{}` is not two numbers", theirs.unwrap_or_default()))
-        })?;
-        connection.code = connected.takes(wire::SERIES).then(Box::default);
+        connection.outbox.end().extend_from_slice(&connect_frame);
+
+        let Ok(response) = timeout(settings.handshake_timeout, connection.frame()).await else {
+            return Err(HandshakeError::Timeout(settings.handshake_timeout));
+        };
+        let connected = connected(response)?;
+
+        // STOMP 1.0 has no heartbeats.
+        let peer_offer =
+            if connected.version == Version::V1_0 { None } else { connected.heart_beat.as_deref() };
+        let Some(intervals) = Beats::agreed(settings.heart_beat, peer_offer) else {
+            let reason = format!("heart-beat `{}` is not two numbers", peer_offer.unwrap_or_default());
+            return Err(HandshakeError::Answer(reason));
+        };
+        connection.timer.beats = intervals;
+
+        if connected.takes(wire::SERIES) {
+            connection.code = Some(Box::default());
+        }
         connection.connected = connected;
         Ok(connection)
     }
@@ -172,6 +196,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
             FrameLimits { head_bytes_max: settings.head_bytes_max, body_bytes_max: settings.body_bytes_max };
         let connected =
             Connected { version: Version::V1_2, server: None, heart_beat: None, headers: Headers::default() };
+
         Self {
             reader,
             writer,
@@ -268,11 +293,14 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
 
     /// Queues an ACK.
     pub fn ack(&mut self, token: &AckToken) {
-        let put = |version, out: &mut Outbox| codec::put_ack(token, version, out.end());
-        if self.code.as_ref().is_some_and(|code| code.has_received()) {
-            self.queue_coded(put);
+        let write_frame = |version, out: &mut Outbox| codec::put_ack(token, version, out.end());
+
+        // Only encoded frames carry the memory grants that the peer's encoder needs.
+        let is_peer_encoding = self.code.as_deref().is_some_and(FrameCode::has_received);
+        if is_peer_encoding {
+            self.queue_coded(write_frame);
         } else {
-            self.queue(put);
+            self.queue(write_frame);
         }
     }
 
@@ -281,19 +309,27 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         self.queue(|version, out| codec::put_nack(token, reason, version, out.end()));
     }
 
-    fn queue(&mut self, put: impl FnOnce(Version, &mut Outbox)) {
+    fn queue(&mut self, write_frame: impl FnOnce(Version, &mut Outbox)) {
+        // The write timeout starts when there is something to write.
         if self.outbox.is_empty() {
             self.timer.has_written(Instant::now());
         }
-        put(self.connected.version, &mut self.outbox);
+        write_frame(self.connected.version, &mut self.outbox);
     }
 
-    fn queue_coded(&mut self, put: impl FnOnce(Version, &mut Outbox)) {
-        let Some(code) = &mut self.code else { return self.queue(put) };
-        let (mut frame, mut coded) = (Outbox::default(), Vec::new());
-        put(self.connected.version, &mut frame);
-        code.put(&frame.copy_to_bytes(frame.remaining()), &mut coded);
-        self.queue(|_, out| out.end().extend_from_slice(&coded));
+    fn queue_coded(&mut self, write_frame: impl FnOnce(Version, &mut Outbox)) {
+        let Some(frame_codec) = &mut self.code else {
+            self.queue(write_frame);
+            return;
+        };
+
+        let mut scratch = Outbox::default();
+        write_frame(self.connected.version, &mut scratch);
+        let frame = scratch.copy_to_bytes(scratch.remaining());
+
+        let mut encoded_frame = Vec::new();
+        frame_codec.put(&frame, &mut encoded_frame);
+        self.queue(|_, out| out.end().extend_from_slice(&encoded_frame));
     }
 
     /// Waits for the next frame, and writes queued frames meanwhile. Cancel-safe.
@@ -302,14 +338,15 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         incoming(frame)
     }
 
-    /// As [`Self::next`], but returns `None` once at most `low_bytes` are queued. Cancel-safe.
-    pub async fn flushed(&mut self, low_bytes: usize) -> Result<Option<Incoming>, StompEnd> {
+    /// As [`Self::next`], but returns `None` once at most `max_queued_bytes` are queued. Cancel-safe.
+    pub async fn flushed(&mut self, max_queued_bytes: usize) -> Result<Option<Incoming>, StompEnd> {
         self.timer.listen(Instant::now());
+
         loop {
             if let Some(frame) = self.take_frame()? {
                 return incoming(frame).map(Some);
             }
-            if self.queued_bytes() <= low_bytes {
+            if self.queued_bytes() <= max_queued_bytes {
                 return Ok(None);
             }
             self.turn().await?;
@@ -320,12 +357,13 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
     /// ended. Cancel-safe.
     pub async fn hold(&mut self) -> StompEnd {
         self.timer.stop_listening();
+
         loop {
-            if let Err(end) = self.turn().await {
-                return end;
+            if let Err(error) = self.turn().await {
+                return error;
             }
-            if let Some((error, _)) = &self.write_failed {
-                return StompEnd::Closed(error.clone());
+            if let Some(failure) = &self.write_failed {
+                return StompEnd::Closed(failure.error.clone());
             }
         }
     }
@@ -333,7 +371,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
     /// Unsubscribes, sends DISCONNECT, waits for its receipt and closes the stream, all within `limit`. Wait for the
     /// receipts of earlier frames first, because RabbitMQ discards them.
     pub async fn close(mut self, limit: Duration) -> Result<(), StompEnd> {
-        timeout(limit, self.take_leave()).await.unwrap_or(Err(StompEnd::Silent(limit)))
+        match timeout(limit, self.take_leave()).await {
+            Ok(result) => result,
+            Err(_) => Err(StompEnd::Silent(limit)),
+        }
     }
 
     async fn take_leave(&mut self) -> Result<(), StompEnd> {
@@ -346,8 +387,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         for _ in &subscriptions {
             self.receipt(UNSUBSCRIBE_RECEIPT).await?;
         }
+
         self.queue(|version, out| codec::put_disconnect(DISCONNECT_RECEIPT, version, out));
         self.receipt(DISCONNECT_RECEIPT).await?;
+
         self.writer.shutdown().await.map_err(|error| StompEnd::Closed(error.to_string()))
     }
 
@@ -358,7 +401,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
                 Ok(Incoming::Receipt(receipt)) if receipt.id == id => return Ok(()),
                 // RabbitMQ responds to UNSUBSCRIBE with an ERROR per in-flight message, but continues the session.
                 Ok(_) | Err(StompEnd::Error(_)) => {}
-                Err(end) => return Err(end),
+                Err(error) => return Err(error),
             }
         }
     }
@@ -366,6 +409,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
     /// Waits for the next frame of any kind. Cancel-safe.
     async fn frame(&mut self) -> Result<Frame, StompEnd> {
         self.timer.listen(Instant::now());
+
         loop {
             if let Some(frame) = self.take_frame()? {
                 return Ok(frame);
@@ -375,109 +419,137 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
     }
 
     fn take_frame(&mut self) -> Result<Option<Frame>, StompEnd> {
-        let read = |raw| codec::read(raw, self.connected.version);
-        let raw = match &mut self.code {
-            Some(code) => self.inbox.next_with(code),
-            None => self.inbox.next(),
+        let raw_frame = match &mut self.code {
+            Some(frame_codec) => self.inbox.next_with(frame_codec)?,
+            None => self.inbox.next()?,
         };
-        let frame = raw.and_then(|raw| raw.map(read).transpose());
-        frame.map_err(|error| StompEnd::Malformed(error.to_string()))
+        let Some(raw_frame) = raw_frame else { return Ok(None) };
+
+        let frame = codec::read(raw_frame, self.connected.version)?;
+        Ok(Some(frame))
     }
 
     /// Does the first of these that is possible: write, read, or check the timers. Cancel-safe.
     async fn turn(&mut self) -> Result<(), StompEnd> {
         self.poll_path()?;
         self.beat_if_due();
-        let wake = self.wake_at();
-        let may_write = self.write_failed.is_none() && (self.unflushed || !self.outbox.is_empty());
+
+        let deadline = self.wake_at();
+        let has_pending_output = self.unflushed || !self.outbox.is_empty();
+        let may_write = has_pending_output && self.write_failed.is_none();
         self.make_room();
+
         tokio::select! {
             // The timer comes last, so a process that was suspended polls for data before it declares the peer dead.
             biased;
-            written = write_some(&mut self.writer, &mut self.outbox, &mut self.is_blocked), if may_write => {
-                self.wrote(written);
+            result = write_some(&mut self.writer, &mut self.outbox, &mut self.is_blocked), if may_write => {
+                self.wrote(result);
             }
-            read = self.reader.read_buf(self.inbox.buffer()), if self.timer.is_reading() => self.has_read(read)?,
-            () = sleep_until(wake) => self.check_clocks()?,
+            result = self.reader.read_buf(self.inbox.buffer()), if self.timer.is_reading() => {
+                self.has_read(result)?;
+            }
+            () = sleep_until(deadline) => self.check_clocks()?,
         }
         Ok(())
     }
 
     fn poll_path(&mut self) -> Result<(), StompEnd> {
+        let Some(path) = &mut self.path else { return Ok(()) };
+
         let now = Instant::now();
-        match self.path.as_mut().map(|path| path.poll(now)) {
-            Some(Traffic::Vanished) => return Err(StompEnd::Silent(VANISHED_AFTER)),
-            Some(Traffic::Leaving) => {
+        match path.poll(now) {
+            Traffic::Vanished => return Err(StompEnd::Silent(VANISHED_AFTER)),
+            Traffic::Leaving => {
                 self.leaving_at = Some(now);
                 self.timer.has_written(now);
                 self.timer.has_shown_life(now);
             }
             // TLS yields no data until a whole record has arrived.
-            Some(Traffic::Arriving) => self.timer.has_shown_life(now),
-            Some(Traffic::Still) | None => {}
+            Traffic::Arriving => self.timer.has_shown_life(now),
+            Traffic::Still => {}
         }
         Ok(())
     }
 
     fn make_room(&mut self) {
         let buffer = self.inbox.buffer();
-        if buffer.capacity() - buffer.len() < READ_BYTES_MIN {
+        let spare_capacity = buffer.capacity() - buffer.len();
+        if spare_capacity < READ_BYTES_MIN {
             buffer.reserve(READ_BYTES);
         }
     }
 
-    fn wrote(&mut self, written: std::io::Result<usize>) {
+    fn wrote(&mut self, result: std::io::Result<usize>) {
         let was_blocked = std::mem::take(&mut self.is_blocked);
-        match written {
+        match result {
             Ok(bytes) => {
+                // A flush reports zero bytes.
                 self.unflushed = bytes > 0;
                 self.timer.has_written(Instant::now());
                 if was_blocked {
                     self.timer.has_shown_life(Instant::now());
                 }
             }
-            Err(error) => self.write_failed = Some((error.to_string(), Instant::now() + LAST_READ_MAX)),
+            Err(error) => {
+                // Keep reading for a while, because the peer may have sent an ERROR with the reason.
+                let read_deadline = Instant::now() + LAST_READ_MAX;
+                self.write_failed = Some(WriteFailure { error: error.to_string(), read_deadline });
+            }
         }
     }
 
-    fn has_read(&mut self, read: std::io::Result<usize>) -> Result<(), StompEnd> {
-        match read {
+    fn has_read(&mut self, result: std::io::Result<usize>) -> Result<(), StompEnd> {
+        let bytes_read = result.map_err(|error| StompEnd::Closed(error.to_string()))?;
+        if bytes_read == 0 {
             // If a write hit a connection reset, it consumed the error, and the read only sees EOF.
-            Ok(0) => Err(StompEnd::Closed(match &self.write_failed {
-                Some((error, _)) => format!("the upstream closed it, and writing failed: {error}"),
+            let reason = match &self.write_failed {
+                Some(WriteFailure { error, .. }) => {
+                    format!("the upstream closed it, and writing failed: {error}")
+                }
                 None => "the upstream closed it".to_owned(),
-            })),
-            Ok(_) => {
-                self.timer.has_shown_life(Instant::now());
-                Ok(())
-            }
-            Err(error) => Err(StompEnd::Closed(error.to_string())),
+            };
+            return Err(StompEnd::Closed(reason));
         }
+
+        self.timer.has_shown_life(Instant::now());
+        Ok(())
     }
 
     fn beat_if_due(&mut self) {
         let now = Instant::now();
-        if self.outbox.is_empty() && self.timer.beat_at().is_some_and(|due| due <= now) {
+        let is_due = self.timer.beat_at().is_some_and(|due_at| due_at <= now);
+        if is_due && self.outbox.is_empty() {
             self.outbox.end().extend_from_slice(b"\n");
             self.timer.has_written(now);
         }
     }
 
     fn wake_at(&self) -> Instant {
-        if let Some((_, until)) = &self.write_failed {
-            return *until;
+        if let Some(failure) = &self.write_failed {
+            return failure.read_deadline;
         }
-        let clocks = self.timer.wake_at(!self.outbox.is_empty());
-        let path = self.path.as_ref().map(PathWatch::poll_at);
-        clocks.into_iter().chain(path).min().unwrap_or_else(|| Instant::now() + NO_CLOCK)
+
+        let is_writing = !self.outbox.is_empty();
+        let timer_deadline = self.timer.wake_at(is_writing);
+        let next_path_poll = self.path.as_ref().map(PathWatch::poll_at);
+        match (timer_deadline, next_path_poll) {
+            (Some(deadline), Some(poll_at)) => deadline.min(poll_at),
+            (Some(deadline), None) | (None, Some(deadline)) => deadline,
+            (None, None) => Instant::now() + NO_CLOCK,
+        }
     }
 
     fn check_clocks(&self) -> Result<(), StompEnd> {
         let now = Instant::now();
-        if let Some((error, until)) = &self.write_failed {
-            return if *until <= now { Err(StompEnd::Closed(error.clone())) } else { Ok(()) };
+        if let Some(failure) = &self.write_failed {
+            if failure.read_deadline <= now {
+                return Err(StompEnd::Closed(failure.error.clone()));
+            }
+            return Ok(());
         }
-        match self.timer.silence(!self.outbox.is_empty(), now) {
+
+        let is_writing = !self.outbox.is_empty();
+        match self.timer.silence(is_writing, now) {
             Some(silence) => Err(StompEnd::Silent(silence)),
             None => Ok(()),
         }
@@ -496,20 +568,24 @@ impl<S> fmt::Debug for Connection<S> {
 }
 
 /// Interprets the response to CONNECT.
-fn connected(answer: Result<Frame, StompEnd>) -> Result<Connected, HandshakeError> {
-    Err(match answer {
-        Ok(Frame::Connected(connected)) => return Ok(connected),
-        Ok(Frame::Error(text) | Frame::Refused { text, .. }) => match refusal::cause(&text) {
-            Some(FaultKind::WrongPort) => HandshakeError::Answer(text),
-            Some(FaultKind::Drained) => HandshakeError::Drained,
-            _ => HandshakeError::Refused(text),
+fn connected(response: Result<Frame, StompEnd>) -> Result<Connected, HandshakeError> {
+    let frame = match response {
+        Ok(frame) => frame,
+        Err(StompEnd::Malformed(reason)) => return Err(HandshakeError::Answer(reason)),
+        Err(error) => return Err(HandshakeError::Lost(error)),
+    };
+
+    match frame {
+        Frame::Connected(connected) => Ok(connected),
+        Frame::Error(text) | Frame::Refused { text, .. } => match refusal::cause(&text) {
+            Some(FaultKind::WrongPort) => Err(HandshakeError::Answer(text)),
+            Some(FaultKind::Drained) => Err(HandshakeError::Drained),
+            _ => Err(HandshakeError::Refused(text)),
         },
-        Ok(Frame::Receipt(_) | Frame::Message(_)) => {
-            HandshakeError::Answer("neither CONNECTED nor ERROR".to_owned())
+        Frame::Receipt(_) | Frame::Message(_) => {
+            Err(HandshakeError::Answer("neither CONNECTED nor ERROR".to_owned()))
         }
-        Err(StompEnd::Malformed(what)) => HandshakeError::Answer(what),
-        Err(end) => HandshakeError::Lost(end),
-    })
+    }
 }
 
 fn incoming(frame: Frame) -> Result<Incoming, StompEnd> {
@@ -529,20 +605,23 @@ async fn write_some(
     outbox: &mut Outbox,
     is_blocked: &mut bool,
 ) -> std::io::Result<usize> {
-    let mut writing = pin!(async {
+    let mut write = pin!(async {
         if outbox.is_empty() {
             writer.flush().await?;
             return Ok(0);
         }
         match writer.write_buf(outbox).await? {
             0 => Err(std::io::ErrorKind::WriteZero.into()),
-            written => Ok(written),
+            bytes_written => Ok(bytes_written),
         }
     });
+
     poll_fn(|context| {
-        let written = writing.as_mut().poll(context);
-        *is_blocked |= written.is_pending();
-        written
+        let poll = write.as_mut().poll(context);
+        if poll.is_pending() {
+            *is_blocked = true;
+        }
+        poll
     })
     .await
 }

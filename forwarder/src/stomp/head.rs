@@ -11,11 +11,12 @@ use super::Version;
 
 /// Appends a head. The headers of CONNECT and CONNECTED have no escapes (STOMP 1.2, "Value Encoding").
 pub fn put_head(version: Version, command: &str, headers: &[(&str, &[u8])], out: &mut impl BufMut) {
-    let escapes = if matches!(command, "CONNECT" | "CONNECTED") { Version::V1_0 } else { version };
+    let escape_version = if matches!(command, "CONNECT" | "CONNECTED") { Version::V1_0 } else { version };
+
     out.put_slice(command.as_bytes());
     out.put_u8(b'\n');
     for (name, value) in headers {
-        escapes.put_header(name, value, out);
+        escape_version.put_header(name, value, out);
     }
     out.put_u8(b'\n');
 }
@@ -24,7 +25,10 @@ pub fn put_head(version: Version, command: &str, headers: &[(&str, &[u8])], out:
 pub fn read_length(value: &[u8]) -> Option<usize> {
     let digits = std::str::from_utf8(value.trim_ascii()).ok()?;
     let is_number = !digits.is_empty() && digits.bytes().all(|byte| byte.is_ascii_digit());
-    is_number.then(|| digits.parse().unwrap_or(usize::MAX))
+    if !is_number {
+        return None;
+    }
+    Some(digits.parse().unwrap_or(usize::MAX))
 }
 
 /// No NUL follows the bytes that `content-length` announced.
@@ -32,13 +36,18 @@ pub fn read_length(value: &[u8]) -> Option<usize> {
 pub struct NoNul;
 
 /// Finds the NUL that terminates a body. `bytes` starts with the body or its remainder, which is `length` bytes long.
-/// Without a length, the first `searched` bytes are known to contain no NUL.
+/// Without a length, the bytes before `search_start` are known to contain no NUL.
 #[inline]
-pub fn body_end(bytes: &[u8], length: Option<usize>, searched: usize) -> Result<Option<usize>, NoNul> {
+pub fn body_end(bytes: &[u8], length: Option<usize>, search_start: usize) -> Result<Option<usize>, NoNul> {
     let Some(length) = length else {
-        return Ok(memchr::memchr(0, &bytes[searched..]).map(|at| searched + at));
+        return Ok(memchr::memchr(0, &bytes[search_start..]).map(|offset| search_start + offset));
     };
-    bytes.get(length).map(|&byte| if byte == 0 { Ok(length) } else { Err(NoNul) }).transpose()
+
+    match bytes.get(length) {
+        None => Ok(None),
+        Some(0) => Ok(Some(length)),
+        Some(_) => Err(NoNul),
+    }
 }
 
 /// Strips the CR from a line that ends in CRLF. STOMP 1.2 allows CRLF, and telnet users also send it with 1.0 and 1.1.
@@ -64,7 +73,11 @@ pub(super) fn headers(head: &[u8]) -> impl Iterator<Item = (&[u8], &[u8])> {
 /// Name and value of a header line. `None` if the line is not a header.
 fn pair(line: &[u8]) -> Option<(&[u8], &[u8])> {
     let colon = memchr::memchr(b':', line)?;
-    (colon > 0).then(|| (&line[..colon], &line[colon + 1..]))
+    let name = &line[..colon];
+    if name.is_empty() {
+        return None;
+    }
+    Some((name, &line[colon + 1..]))
 }
 
 /// The value of the first `content-length`. `Err` holds a value that is not a length.
@@ -72,6 +85,7 @@ pub(super) fn content_length(head: &[u8]) -> Result<Option<usize>, String> {
     let Some((_, value)) = headers(head).find(|(name, _)| *name == b"content-length") else {
         return Ok(None);
     };
+
     match read_length(value) {
         Some(length) if length < usize::MAX => Ok(Some(length)),
         _ => Err(String::from_utf8_lossy(value).into_owned()),
@@ -100,29 +114,41 @@ const SHORT_LINE_BYTES_MAX: usize = 4096;
 
 /// Returns the head without unused, oversized or repeated headers. The last line may be incomplete.
 pub(super) fn shortened(head: &[u8]) -> BytesMut {
-    let (whole, unfinished) = head.split_at(memchr::memrchr(b'\n', head).map_or(0, |end| end + 1));
-    let mut short = BytesMut::new();
-    let mut names = Vec::new();
-    let mut own = 0;
-    for (number, line) in whole.split_inclusive(|&byte| byte == b'\n').enumerate() {
+    let last_line_start = memchr::memrchr(b'\n', head).map_or(0, |line_end| line_end + 1);
+    let (complete_lines, partial_line) = head.split_at(last_line_start);
+
+    let mut out = BytesMut::new();
+    let mut written_names = Vec::new();
+    let mut packetboat_headers = 0;
+    for (index, line) in complete_lines.split_inclusive(|&byte| byte == b'\n').enumerate() {
         let Some((name, _)) = pair(line) else {
             // The command line, or the blank line at the end.
-            if number == 0 || line.trim_ascii().is_empty() {
-                short.put_slice(line);
+            if index == 0 || line.trim_ascii().is_empty() {
+                out.put_slice(line);
             }
             continue;
         };
-        let is_own = name.starts_with(b"packetboat-") && own < OWN_MAX;
-        if line.len() <= SHORT_LINE_BYTES_MAX && (is_own || WANTED.contains(&name)) && !names.contains(&name)
-        {
-            own += usize::from(is_own);
-            names.push(name);
-            short.put_slice(line);
+
+        if line.len() > SHORT_LINE_BYTES_MAX || written_names.contains(&name) {
+            continue;
         }
+        if name.starts_with(b"packetboat-") && packetboat_headers < OWN_MAX {
+            packetboat_headers += 1;
+        } else if !WANTED.contains(&name) {
+            continue;
+        }
+
+        written_names.push(name);
+        out.put_slice(line);
     }
+
     // The rest of an incomplete line has yet to arrive. If the line is too long, give it an unused header name.
-    short.put_slice(if unfinished.len() > SHORT_LINE_BYTES_MAX { b"cut:" } else { unfinished });
-    short
+    if partial_line.len() > SHORT_LINE_BYTES_MAX {
+        out.put_slice(b"cut:");
+    } else {
+        out.put_slice(partial_line);
+    }
+    out
 }
 
 #[cfg(test)]
@@ -138,15 +164,21 @@ mod tests {
 
     #[test]
     fn a_long_head_is_shortened_to_the_known_headers() {
-        let long = "x".repeat(SHORT_LINE_BYTES_MAX);
-        let short = |head: &str| String::from_utf8(shortened(head.as_bytes()).to_vec()).unwrap();
-        let head =
-            format!("MESSAGE\r\nnote:1\r\nack:7\r\nack:8\r\nmessage-id:{long}\r\npacketboat-seq:1-1\r\n\r\n");
-        assert_eq!(short(&head), "MESSAGE\r\nack:7\r\npacketboat-seq:1-1\r\n\r\n");
-        assert_eq!(short("MESSAGE\nnote:1\nac"), "MESSAGE\nac");
-        assert_eq!(short(&format!("MESSAGE\nnote:{long}")), "MESSAGE\ncut:");
-        let own: String = (0..100).map(|number| format!("packetboat-{number}:1\n")).collect();
-        assert_eq!(short(&format!("MESSAGE\n{own}ack:7\n\n")).lines().count(), 1 + OWN_MAX + 2);
+        let long_value = "x".repeat(SHORT_LINE_BYTES_MAX);
+        let shorten = |head: &str| String::from_utf8(shortened(head.as_bytes()).to_vec()).unwrap();
+        let head = format!(
+            "MESSAGE\r\nnote:1\r\nack:7\r\nack:8\r\nmessage-id:{long_value}\r\npacketboat-seq:1-1\r\n\r\n"
+        );
+
+        assert_eq!(shorten(&head), "MESSAGE\r\nack:7\r\npacketboat-seq:1-1\r\n\r\n");
+        assert_eq!(shorten("MESSAGE\nnote:1\nac"), "MESSAGE\nac");
+        assert_eq!(shorten(&format!("MESSAGE\nnote:{long_value}")), "MESSAGE\ncut:");
+
+        let packetboat_headers: String = (0..100).map(|number| format!("packetboat-{number}:1\n")).collect();
+        assert_eq!(
+            shorten(&format!("MESSAGE\n{packetboat_headers}ack:7\n\n")).lines().count(),
+            1 + OWN_MAX + 2
+        );
     }
 
     #[test]
@@ -155,8 +187,8 @@ mod tests {
         assert_eq!(length("MESSAGE\ncontent-length:7\ncontent-length:9\n\n"), Ok(Some(7)));
         assert_eq!(length("MESSAGE\r\ncontent-length:7\r\n\r\n"), Ok(Some(7)));
         assert_eq!(length("MESSAGE\nx:content-length:7\n\n"), Ok(None));
-        for wrong in ["", "-1", "+1", "7a", "99999999999999999999999"] {
-            assert_eq!(length(&format!("MESSAGE\ncontent-length:{wrong}\n\n")), Err(wrong.to_owned()));
+        for value in ["", "-1", "+1", "7a", "99999999999999999999999"] {
+            assert_eq!(length(&format!("MESSAGE\ncontent-length:{value}\n\n")), Err(value.to_owned()));
         }
     }
 }

@@ -21,32 +21,38 @@ impl Beats {
     /// No heartbeats in either direction.
     const NONE: Self = Self { send_every: None, silent_after: None };
 
-    /// Negotiates intervals as specified in "Heart-beating" in STOMP 1.1 and 1.2. `ours` was offered for both
-    /// directions. `theirs` is the `heart-beat` header of CONNECTED, `SX,SY` in ms. Returns `None` if that header is
+    /// Negotiates intervals as specified in "Heart-beating" in STOMP 1.1 and 1.2. `our_offer` applies to both
+    /// directions. `peer_offer` is the `heart-beat` header of CONNECTED, `SX,SY` in ms. Returns `None` if that header is
     /// malformed.
-    pub(super) fn agreed(ours: Duration, theirs: Option<&str>) -> Option<Self> {
-        let Some(theirs) = theirs else {
+    pub(super) fn agreed(our_offer: Duration, peer_offer: Option<&str>) -> Option<Self> {
+        let Some(peer_offer) = peer_offer else {
             return Some(Self::NONE);
         };
-        let (can_send, wants) = read_intervals(theirs)?;
+
+        let (peer_send_interval, peer_receive_interval) = read_intervals(peer_offer)?;
+        let outgoing = agreed_interval(our_offer, peer_receive_interval);
+        let incoming = agreed_interval(peer_send_interval, our_offer);
         Some(Self {
-            send_every: agreed_interval(ours, wants).map(|agreed| agreed / 2),
-            silent_after: agreed_interval(can_send, ours).map(|agreed| agreed * TOLERANCE),
+            send_every: outgoing.map(|interval| interval / 2),
+            silent_after: incoming.map(|interval| interval * TOLERANCE),
         })
     }
 }
 
 /// Parses a `heart-beat` header: how often its sender can send heartbeats, and how often it wants to receive them.
 pub fn read_intervals(header: &str) -> Option<(Duration, Duration)> {
-    let interval = |digits: &str| digits.trim().parse().ok().map(Duration::from_millis);
-    let (can_send, wants) = header.split_once(',')?;
-    Some((interval(can_send)?, interval(wants)?))
+    let parse_interval = |digits: &str| digits.trim().parse().ok().map(Duration::from_millis);
+    let (send_ms, receive_ms) = header.split_once(',')?;
+    Some((parse_interval(send_ms)?, parse_interval(receive_ms)?))
 }
 
 /// The negotiated interval for one direction: the greater of the sender's and the receiver's values. `None` if either
 /// is 0.
-pub fn agreed_interval(can_send: Duration, wants: Duration) -> Option<Duration> {
-    (!can_send.is_zero() && !wants.is_zero()).then(|| can_send.max(wants))
+pub fn agreed_interval(sender_offer: Duration, receiver_offer: Duration) -> Option<Duration> {
+    if sender_offer.is_zero() || receiver_offer.is_zero() {
+        return None;
+    }
+    Some(sender_offer.max(receiver_offer))
 }
 
 /// Tracks the peer's last activity and our last write against the negotiated heartbeat intervals.
@@ -101,8 +107,10 @@ impl HeartbeatTimer {
     }
 
     fn silent_at(&self) -> Option<Instant> {
-        let silent_after = self.beats.silent_after.filter(|_| self.is_reading)?;
-        Some(self.last_alive + silent_after)
+        if !self.is_reading {
+            return None;
+        }
+        Some(self.last_alive + self.beats.silent_after?)
     }
 
     fn stalled_at(&self) -> Instant {
@@ -111,16 +119,22 @@ impl HeartbeatTimer {
 
     /// When to check the timers again. `is_writing` means that data is waiting to be written.
     pub(super) fn wake_at(&self, is_writing: bool) -> Option<Instant> {
-        let write = if is_writing { Some(self.stalled_at()) } else { self.beat_at() };
-        [write, self.silent_at()].into_iter().flatten().min()
+        let write_deadline = if is_writing { Some(self.stalled_at()) } else { self.beat_at() };
+        match (write_deadline, self.silent_at()) {
+            (Some(write_deadline), Some(read_deadline)) => Some(write_deadline.min(read_deadline)),
+            (deadline, None) | (None, deadline) => deadline,
+        }
     }
 
     /// How long the peer has been silent, if it counts as dead.
     pub(super) fn silence(&self, is_writing: bool, now: Instant) -> Option<Duration> {
-        if self.silent_at().is_some_and(|at| at <= now) {
+        if self.silent_at().is_some_and(|deadline| deadline <= now) {
             return Some(now - self.last_alive);
         }
-        (is_writing && self.stalled_at() <= now).then(|| now - self.last_written)
+        if is_writing && self.stalled_at() <= now {
+            return Some(now - self.last_written);
+        }
+        None
     }
 }
 
@@ -129,12 +143,12 @@ mod tests {
     use super::*;
 
     #[track_caller]
-    fn check(ours_ms: u64, theirs: Option<&str>, send_ms: Option<u64>, silent_ms: Option<u64>) {
+    fn check(our_offer_ms: u64, peer_offer: Option<&str>, send_ms: Option<u64>, timeout_ms: Option<u64>) {
         let expected = Beats {
             send_every: send_ms.map(Duration::from_millis),
-            silent_after: silent_ms.map(Duration::from_millis),
+            silent_after: timeout_ms.map(Duration::from_millis),
         };
-        assert_eq!(Beats::agreed(Duration::from_millis(ours_ms), theirs), Some(expected));
+        assert_eq!(Beats::agreed(Duration::from_millis(our_offer_ms), peer_offer), Some(expected));
     }
 
     #[test]
@@ -154,8 +168,8 @@ mod tests {
 
     #[test]
     fn a_malformed_heart_beat_header_is_an_error() {
-        for wrong in ["", "10", "10,", "a,b", "-1,0", "1,2,3"] {
-            assert_eq!(Beats::agreed(Duration::from_secs(10), Some(wrong)), None, "{wrong}");
+        for header in ["", "10", "10,", "a,b", "-1,0", "1,2,3"] {
+            assert_eq!(Beats::agreed(Duration::from_secs(10), Some(header)), None, "{header}");
         }
     }
 }

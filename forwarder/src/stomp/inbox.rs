@@ -52,14 +52,20 @@ pub(super) enum FrameError {
     Code(#[from] SeriesError),
 }
 
+/// A frame whose head has been parsed, and whose body is still arriving.
+#[derive(Debug)]
+struct PartialFrame {
+    frame: RawFrame,
+    content_length: Option<usize>,
+}
+
 /// Buffers received bytes until they form a complete frame.
 #[derive(Debug)]
 pub(super) struct Inbox {
     buffer: BytesMut,
     /// Bytes of the buffer that were already searched for the end of the head or the body.
     searched: usize,
-    /// The frame whose head has been parsed, and its `content-length`.
-    open: Option<(RawFrame, Option<usize>)>,
+    open: Option<PartialFrame>,
     limits: FrameLimits,
 }
 
@@ -79,50 +85,68 @@ impl Inbox {
         if self.open.is_none() {
             self.open = self.head()?;
         }
-        let Some((frame, length)) = &mut self.open else { return Ok(None) };
-        let taken = frame.body.len() + frame.cut_bytes;
-        let end = body_end(&self.buffer, length.map(|length| length - taken), self.searched)
-            .map_err(|NoNul| FrameError::NoNul(length.unwrap_or_default()))?;
-        let bytes_max = self.limits.body_bytes_max;
+        let Some(PartialFrame { frame, content_length }) = &mut self.open else { return Ok(None) };
+
+        let consumed_bytes = frame.body.len() + frame.cut_bytes;
+        let remaining_bytes = content_length.map(|length| length - consumed_bytes);
+        let nul_position = body_end(&self.buffer, remaining_bytes, self.searched)
+            .map_err(|NoNul| FrameError::NoNul(content_length.unwrap_or_default()))?;
+        let is_complete = nul_position.is_some();
+
         // A body stays in the buffer until it is complete or exceeds the limit.
-        if end.is_none() && taken + self.buffer.len() <= bytes_max {
+        let max_body_bytes = self.limits.body_bytes_max;
+        if !is_complete && consumed_bytes + self.buffer.len() <= max_body_bytes {
             self.searched = self.buffer.len();
             return Ok(None);
         }
-        let mut bytes = self.buffer.split_to(end.unwrap_or(self.buffer.len())).freeze();
-        if taken == 0 {
-            frame.body = bytes.split_to(bytes.len().min(bytes_max));
+
+        // Keep the start of the body, and only count the bytes beyond the limit.
+        let mut chunk = self.buffer.split_to(nul_position.unwrap_or(self.buffer.len())).freeze();
+        if consumed_bytes == 0 {
+            frame.body = chunk.split_to(chunk.len().min(max_body_bytes));
         }
-        frame.cut_bytes += bytes.len();
+        frame.cut_bytes += chunk.len();
         self.searched = 0;
-        self.buffer.advance(usize::from(end.is_some()));
-        Ok(self.open.take_if(|_| end.is_some()).map(|(frame, _)| frame))
+        if !is_complete {
+            return Ok(None);
+        }
+
+        // Skip the NUL.
+        self.buffer.advance(1);
+        Ok(self.open.take().map(|partial| partial.frame))
     }
 
     /// Like [`Self::next`], for a connection that may carry encoded frames.
-    pub(super) fn next_with(&mut self, code: &mut FrameCode) -> Result<Option<RawFrame>, FrameError> {
-        if self.open.is_some() || self.searched > 0 {
+    pub(super) fn next_with(&mut self, frame_codec: &mut FrameCode) -> Result<Option<RawFrame>, FrameError> {
+        let is_mid_frame = self.open.is_some() || self.searched > 0;
+        if is_mid_frame {
             return self.next();
         }
+
         self.skip_line_ends();
         if !is_coded(&self.buffer) {
             return self.next();
         }
-        let Some(Restored { frame, head_bytes, code_bytes }) = code.take(&self.buffer)? else {
+
+        let Some(Restored { frame, head_bytes, code_bytes }) = frame_codec.take(&self.buffer)? else {
             return Ok(None);
         };
         self.buffer.advance(code_bytes);
+
         let frame = Bytes::from(frame);
-        let (head, body) = (frame.slice(..head_bytes), frame.slice(head_bytes..frame.len() - 1));
+        let nul_position = frame.len() - 1;
+        let head = frame.slice(..head_bytes);
+        let body = frame.slice(head_bytes..nul_position);
         Ok(Some(RawFrame { head, body, cut_bytes: 0 }))
     }
 
     /// Removes a complete head from the buffer.
-    fn head(&mut self) -> Result<Option<(RawFrame, Option<usize>)>, FrameError> {
+    fn head(&mut self) -> Result<Option<PartialFrame>, FrameError> {
         if self.searched == 0 {
             self.skip_line_ends();
         }
         self.check_command()?;
+
         let mut end = self.head_end();
         if end.unwrap_or(self.buffer.len()) > self.limits.head_bytes_max {
             end = self.shorten_head(end);
@@ -131,54 +155,60 @@ impl Inbox {
             }
         }
         let Some(end) = end else { return Ok(None) };
+
         self.searched = 0;
         let head = self.buffer.split_to(end).freeze();
-        let length = head::content_length(&head).map_err(FrameError::ContentLength)?;
-        Ok(Some((RawFrame { head, body: Bytes::new(), cut_bytes: 0 }, length)))
+        let content_length = head::content_length(&head).map_err(FrameError::ContentLength)?;
+        let frame = RawFrame { head, body: Bytes::new(), cut_bytes: 0 };
+        Ok(Some(PartialFrame { frame, content_length }))
     }
 
     /// Strips unused headers from the head, which ends at `end` or is incomplete if that is `None`. Returns the new
     /// end.
     fn shorten_head(&mut self, end: Option<usize>) -> Option<usize> {
-        let after = self.buffer.split_off(end.unwrap_or(self.buffer.len()));
+        let rest = self.buffer.split_off(end.unwrap_or(self.buffer.len()));
         self.buffer = head::shortened(&self.buffer);
         self.searched = 0;
-        let end = end.map(|_| self.buffer.len());
-        self.buffer.unsplit(after);
-        end
+
+        let new_end = if end.is_some() { Some(self.buffer.len()) } else { None };
+        self.buffer.unsplit(rest);
+        new_end
     }
 
     /// Skips newlines between frames. They are heartbeats, or the LF that brokers send after each NUL.
     fn skip_line_ends(&mut self) {
-        let is_line_end = |byte: &u8| matches!(byte, b'\n' | b'\r');
-        let blank = self.buffer.iter().take_while(|byte| is_line_end(byte)).count();
-        self.buffer.advance(blank);
+        let count = self.buffer.iter().take_while(|byte| matches!(byte, b'\n' | b'\r')).count();
+        self.buffer.advance(count);
     }
 
     /// Validates the first line, to detect a TLS, AMQP or HTTP peer without waiting for the handshake timeout.
     fn check_command(&self) -> Result<(), FrameError> {
-        let start = &self.buffer[..self.buffer.len().min(COMMAND_BYTES_MAX)];
-        let is_command = head::command(start).iter().all(u8::is_ascii_alphabetic);
-        if is_command && (start.contains(&b'\n') || start.len() < COMMAND_BYTES_MAX) {
-            return Ok(());
+        let prefix = &self.buffer[..self.buffer.len().min(COMMAND_BYTES_MAX)];
+        let is_alphabetic = head::command(prefix).iter().all(u8::is_ascii_alphabetic);
+        let is_too_long = prefix.len() == COMMAND_BYTES_MAX && !prefix.contains(&b'\n');
+
+        if !is_alphabetic || is_too_long {
+            return Err(FrameError::Command(prefix.escape_ascii().to_string()));
         }
-        Err(FrameError::Command(start.escape_ascii().to_string()))
+        Ok(())
     }
 
     /// The length of the head with its blank line. `None` if the head is incomplete.
     fn head_end(&mut self) -> Option<usize> {
-        while let Some(found) = memchr(b'\n', &self.buffer[self.searched..]) {
-            let line_end = self.searched + found;
+        while let Some(offset) = memchr(b'\n', &self.buffer[self.searched..]) {
+            let line_end = self.searched + offset;
             match &self.buffer[line_end + 1..] {
                 [b'\n', ..] => return Some(line_end + 2),
                 [b'\r', b'\n', ..] => return Some(line_end + 3),
                 [] | [b'\r'] => {
+                    // A blank line may yet follow, so the next search starts at this newline.
                     self.searched = line_end;
                     return None;
                 }
                 _ => self.searched = line_end + 1,
             }
         }
+
         self.searched = self.buffer.len();
         None
     }

@@ -38,6 +38,7 @@ impl Login {
             Some(file) => Some(passcode::read(file).await?),
             None => None,
         };
+
         let host = upstream.vhost.clone();
         let login = upstream.login.clone();
         let node = node.map(str::to_owned);
@@ -49,32 +50,44 @@ impl Login {
     /// RabbitMQ and ActiveMQ unescape CONNECT values, contrary to the specification, while other brokers do not.
     /// Whitespace around a passcode is usually accidental, but the upstream may have stored it.
     pub(super) fn ways(&self) -> Vec<(Self, Spelling)> {
-        let trimmed = Self { passcode: self.passcode.as_ref().map(Passcode::trimmed), ..self.clone() };
-        let mut ways = vec![(trimmed, Spelling::Doubled), (self.clone(), Spelling::Doubled)];
-        ways.dedup();
-        if self.values().any(|(_, value)| value.contains('\\')) {
-            ways.extend(ways.clone().into_iter().map(|(login, _)| (login, Spelling::AsIs)));
+        let trimmed_login = Self { passcode: self.passcode.as_ref().map(Passcode::trimmed), ..self.clone() };
+        let mut encodings = vec![(trimmed_login, Spelling::Doubled), (self.clone(), Spelling::Doubled)];
+        encodings.dedup();
+
+        let has_backslash = self.values().any(|(_, value)| value.contains('\\'));
+        if has_backslash {
+            for (login, _) in encodings.clone() {
+                encodings.push((login, Spelling::AsIs));
+            }
         }
-        ways
+        encodings
     }
 
     /// Builds a CONNECT that offers `heart_beat` for both directions. `Err` names a header whose value cannot be sent.
-    pub(super) fn frame(&self, spelling: Spelling, heart_beat: Duration) -> Result<Vec<u8>, &'static str> {
-        let spell = |(name, value): (&'static str, &str)| match spelling {
-            _ if value.contains(['\n', '\r', '\0']) => Err(name),
-            Spelling::Doubled => Ok((name, value.replace('\\', "\\\\"))),
-            Spelling::AsIs => Ok((name, value.to_owned())),
-        };
-        let values: Vec<_> = self.values().map(spell).collect::<Result<_, _>>()?;
+    pub(super) fn frame(&self, escaping: Spelling, heart_beat: Duration) -> Result<Vec<u8>, &'static str> {
+        let mut credentials = Vec::new();
+        for (name, value) in self.values() {
+            if value.contains(['\n', '\r', '\0']) {
+                return Err(name);
+            }
+            let wire_value = match escaping {
+                Spelling::Doubled => value.replace('\\', "\\\\"),
+                Spelling::AsIs => value.to_owned(),
+            };
+            credentials.push((name, wire_value));
+        }
+
         let offer = format!("{0},{0}", heart_beat.as_millis());
         let mut headers = vec![("accept-version", &b"1.0,1.1,1.2"[..]), ("heart-beat", offer.as_bytes())];
-        headers.extend(values.iter().map(|(name, value)| (*name, value.as_bytes())));
+        headers.extend(credentials.iter().map(|(name, value)| (*name, value.as_bytes())));
+
         // Node names need no escaping, because the topology restricts them. Brokers ignore unknown headers.
         if let Some(node) = &self.node {
-            headers
-                .extend([("packetboat-wire", WIRE_VERSION.as_bytes()), ("packetboat-node", node.as_bytes())]);
+            headers.push(("packetboat-wire", WIRE_VERSION.as_bytes()));
+            headers.push(("packetboat-node", node.as_bytes()));
             headers.push((KNOWS, KNOWN_HERE.as_bytes()));
         }
+
         let mut frame = Vec::new();
         put_head(Version::V1_2, "CONNECT", &headers, &mut frame);
         frame.push(0);
@@ -83,9 +96,14 @@ impl Login {
 
     /// Header names and values in the order of CONNECT.
     fn values(&self) -> impl Iterator<Item = (&'static str, &str)> {
-        let login = self.login.as_deref().map(|login| ("login", login));
-        let passcode = self.passcode.as_ref().map(Passcode::expose).map(|passcode| ("passcode", passcode));
-        [("host", self.host.as_str())].into_iter().chain(login).chain(passcode)
+        let mut headers = vec![("host", self.host.as_str())];
+        if let Some(login) = &self.login {
+            headers.push(("login", login));
+        }
+        if let Some(passcode) = &self.passcode {
+            headers.push(("passcode", passcode.expose()));
+        }
+        headers.into_iter()
     }
 }
 
@@ -106,12 +124,13 @@ mod tests {
 
     #[test]
     fn a_passcode_is_tried_without_surrounding_whitespace_first() {
-        let tried = |written: &str| {
+        let attempts = |passcode: &str| {
             let login =
-                Login { host: "/".into(), login: None, passcode: Some(Passcode::new(written)), node: None };
+                Login { host: "/".into(), login: None, passcode: Some(Passcode::new(passcode)), node: None };
             login.ways().into_iter().filter_map(|(login, _)| login.passcode).collect::<Vec<_>>()
         };
-        assert_eq!(tried("secret"), [Passcode::new("secret")]);
-        assert_eq!(tried("\u{feff}secret "), ["secret", "\u{feff}secret "].map(Passcode::new));
+
+        assert_eq!(attempts("secret"), [Passcode::new("secret")]);
+        assert_eq!(attempts("\u{feff}secret "), ["secret", "\u{feff}secret "].map(Passcode::new));
     }
 }

@@ -11,19 +11,20 @@ pub struct Headers(Vec<(String, String)>);
 impl Headers {
     /// Reads the headers of `head`. Invalid UTF-8 is replaced.
     pub(super) fn read(head: &[u8], version: Version) -> Self {
-        let text = |written| String::from_utf8_lossy(&version.unescape(written)).into_owned();
-        Self(head::headers(head).map(|(name, value)| (text(name), text(value))).collect())
+        let decode = |raw_bytes| String::from_utf8_lossy(&version.unescape(raw_bytes)).into_owned();
+        Self(head::headers(head).map(|(name, value)| (decode(name), decode(value))).collect())
     }
 
     /// The value of `name`. If a header is repeated, the first wins ("Repeated Header Entries" in the specification).
     pub fn get(&self, name: &str) -> Option<&str> {
-        self.0.iter().find(|(known, _)| known == name).map(|(_, value)| value.as_str())
+        self.0.iter().find(|(key, _)| key == name).map(|(_, value)| value.as_str())
     }
 
     /// Like [`Self::get`], but removes the header.
     pub(super) fn take(&mut self, name: &str) -> Option<String> {
-        let place = self.0.iter().position(|(known, _)| known == name)?;
-        Some(self.0.remove(place).1)
+        let index = self.0.iter().position(|(key, _)| key == name)?;
+        let (_, value) = self.0.remove(index);
+        Some(value)
     }
 }
 

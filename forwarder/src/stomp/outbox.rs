@@ -11,7 +11,7 @@ const BODY_APART_BYTES: usize = 4 * 1024;
 /// Bytes that are waiting to be written. [`Buf`] consumes them from the front.
 #[derive(Debug, Default)]
 pub(super) struct Outbox {
-    /// The bytes before `end`. No element is empty.
+    /// The bytes before [`Self::end`]. No element is empty.
     front: VecDeque<Bytes>,
     end: BytesMut,
 }
@@ -28,8 +28,13 @@ impl Outbox {
             self.end.put_slice(body);
             return;
         }
-        let before = self.end.split().freeze();
-        self.front.extend([before, body.clone()].into_iter().filter(|bytes| !bytes.is_empty()));
+
+        // The bytes that are already buffered must be written before the body.
+        let earlier_bytes = self.end.split().freeze();
+        if !earlier_bytes.is_empty() {
+            self.front.push_back(earlier_bytes);
+        }
+        self.front.push_back(body.clone());
     }
 
     /// Whether the queue is empty.
@@ -44,18 +49,24 @@ impl Buf for Outbox {
     }
 
     fn chunk(&self) -> &[u8] {
-        self.front.front().map_or(&self.end, |bytes| bytes)
+        match self.front.front() {
+            Some(chunk) => chunk,
+            None => &self.end,
+        }
     }
 
     fn chunks_vectored<'a>(&'a self, slices: &mut [IoSlice<'a>]) -> usize {
-        let end = Some(&self.end[..]).filter(|end| !end.is_empty());
-        let chunks = self.front.iter().map(|bytes| &bytes[..]).chain(end);
-        let mut filled = 0;
-        for (slice, chunk) in slices.iter_mut().zip(chunks) {
+        let mut count = 0;
+        for (slice, chunk) in slices.iter_mut().zip(&self.front) {
             *slice = IoSlice::new(chunk);
-            filled += 1;
+            count += 1;
         }
-        filled
+
+        if !self.end.is_empty() && count < slices.len() {
+            slices[count] = IoSlice::new(&self.end);
+            count += 1;
+        }
+        count
     }
 
     fn advance(&mut self, mut count: usize) {
@@ -68,6 +79,7 @@ impl Buf for Outbox {
             }
             self.front.pop_front();
         }
+
         self.end.advance(count);
     }
 }
@@ -81,34 +93,41 @@ mod tests {
     proptest! {
         #[test]
         fn bytes_are_written_in_the_order_they_were_put_in(
-            pieces in prop::collection::vec((any::<u8>(), 0usize..2 * BODY_APART_BYTES, any::<bool>()), 0..12),
+            chunks in prop::collection::vec((any::<u8>(), 0usize..2 * BODY_APART_BYTES, any::<bool>()), 0..12),
             steps in prop::collection::vec(1usize..3 * BODY_APART_BYTES, 1..8),
             slices in 1usize..6,
         ) {
-            let (mut outbox, mut expected) = (Outbox::default(), Vec::new());
-            for (byte, length, is_body) in pieces {
-                let piece = Bytes::from(vec![byte; length]);
-                if is_body { outbox.put_body(&piece) } else { outbox.end().put_slice(&piece) }
-                expected.extend_from_slice(&piece);
+            let mut outbox = Outbox::default();
+            let mut expected = Vec::new();
+            for (byte, length, is_body) in chunks {
+                let chunk = Bytes::from(vec![byte; length]);
+                if is_body { outbox.put_body(&chunk) } else { outbox.end().put_slice(&chunk) }
+                expected.extend_from_slice(&chunk);
             }
-            let (mut written, mut steps) = (Vec::new(), steps.into_iter().cycle());
+
+            let mut output = Vec::new();
+            let mut steps = steps.into_iter().cycle();
             while !outbox.is_empty() {
-                prop_assert_eq!(outbox.remaining(), expected.len() - written.len());
+                prop_assert_eq!(outbox.remaining(), expected.len() - output.len());
                 prop_assert!(!outbox.chunk().is_empty());
+
                 let mut vectored = vec![IoSlice::new(&[]); slices];
-                let filled = outbox.chunks_vectored(&mut vectored);
-                let shown: Vec<u8> = vectored[..filled].iter().flat_map(|slice| slice.to_vec()).collect();
-                let taken = steps.next().unwrap_or(1).min(shown.len());
-                written.extend_from_slice(&shown[..taken]);
-                outbox.advance(taken);
+                let slice_count = outbox.chunks_vectored(&mut vectored);
+                let pending_bytes: Vec<u8> = vectored[..slice_count].iter().flat_map(|slice| slice.to_vec()).collect();
+                let write_size = steps.next().unwrap_or(1).min(pending_bytes.len());
+                output.extend_from_slice(&pending_bytes[..write_size]);
+                outbox.advance(write_size);
             }
-            prop_assert_eq!(written, expected);
+
+            prop_assert_eq!(output, expected);
         }
     }
 
     #[test]
     fn a_large_body_is_not_copied() {
-        let (mut outbox, body) = (Outbox::default(), Bytes::from(vec![b'x'; BODY_APART_BYTES]));
+        let mut outbox = Outbox::default();
+        let body = Bytes::from(vec![b'x'; BODY_APART_BYTES]);
+
         outbox.put_body(&body);
         assert_eq!(outbox.chunk().as_ptr(), body.as_ptr());
     }

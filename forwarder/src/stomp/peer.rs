@@ -20,8 +20,8 @@ impl Sent {
 
     /// The value as written on the wire, still escaped.
     pub(crate) fn header(&self, name: &str) -> Option<&str> {
-        let start = format!("{name}:");
-        self.head.iter().skip(1).find_map(|line| line.strip_prefix(&start))
+        let prefix = format!("{name}:");
+        self.head.iter().skip(1).find_map(|line| line.strip_prefix(&prefix))
     }
 }
 
@@ -54,22 +54,25 @@ impl Peer {
     }
 
     fn take(&mut self) -> Option<Sent> {
-        let blank = self.buffer.iter().take_while(|&&byte| byte == b'\n').count();
-        self.beats += blank;
-        self.buffer.drain(..blank);
+        let heartbeats = self.buffer.iter().take_while(|&&byte| byte == b'\n').count();
+        self.beats += heartbeats;
+        self.buffer.drain(..heartbeats);
+
         let head_end = self.buffer.windows(2).position(|pair| pair == b"\n\n")?;
         let head = String::from_utf8(self.buffer[..head_end].to_vec()).unwrap();
         let head: Vec<_> = head.lines().map(str::to_owned).collect();
-        let body_at = head_end + 2;
+
+        let body_start = head_end + 2;
         let length = head.iter().find_map(|line| line.strip_prefix("content-length:"));
         let body_end = match length {
-            Some(length) => body_at + length.parse::<usize>().unwrap(),
-            None => body_at + self.buffer[body_at..].iter().position(|&byte| byte == 0)?,
+            Some(length) => body_start + length.parse::<usize>().unwrap(),
+            None => body_start + self.buffer[body_start..].iter().position(|&byte| byte == 0)?,
         };
         if *self.buffer.get(body_end)? != 0 {
             panic!("the frame does not end in NUL: {head:?}");
         }
-        let body = self.buffer[body_at..body_end].to_vec();
+
+        let body = self.buffer[body_start..body_end].to_vec();
         self.buffer.drain(..=body_end);
         Some(Sent { head, body })
     }
@@ -79,8 +82,8 @@ impl Peer {
         let mut frames = Vec::new();
         while let Some(frame) = self.frame().await {
             if let Some(receipt) = frame.header("receipt") {
-                let answer = format!("RECEIPT\nreceipt-id:{receipt}\n\n\0\n");
-                self.say(answer).await;
+                let response = format!("RECEIPT\nreceipt-id:{receipt}\n\n\0\n");
+                self.say(response).await;
             }
             frames.push(frame);
         }
@@ -106,15 +109,16 @@ pub(crate) async fn session_over(
     connected: &str,
     settings: &StompSettings,
 ) -> Result<(Connection<DuplexStream>, Peer), HandshakeError> {
-    let (near, far) = duplex(pipe_bytes);
-    let mut peer = Peer::new(far);
-    let answer = async {
+    let (local, remote) = duplex(pipe_bytes);
+    let mut peer = Peer::new(remote);
+    let server = async {
         assert_eq!(peer.frame().await.unwrap().command(), "CONNECT");
         peer.say(connected).await;
     };
+
     let login = login();
-    let open = Connection::open(near, "mq1:61613", &login, Spelling::AsIs, settings);
-    let (connection, ()) = tokio::join!(open, answer);
+    let client = Connection::open(local, "mq1:61613", &login, Spelling::AsIs, settings);
+    let (connection, ()) = tokio::join!(client, server);
     Ok((connection?, peer))
 }
 

@@ -21,7 +21,7 @@ const CAUSES: [(&str, FaultKind); 9] = [
 
 /// The cause that an upstream reports in the `text` of its ERROR.
 pub(crate) fn cause(text: &str) -> Option<FaultKind> {
-    CAUSES.iter().find(|(words, _)| text.contains(words)).map(|&(_, kind)| kind)
+    CAUSES.iter().find(|(phrase, _)| text.contains(phrase)).map(|&(_, kind)| kind)
 }
 
 /// Whether RabbitMQ reports that a queue was not found. It also reports this while the queue's node is down.

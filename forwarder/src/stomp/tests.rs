@@ -3,9 +3,9 @@ use super::*;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, duplex};
 use tokio::net::TcpListener;
 
-async fn refusal(answer: &str) -> String {
+async fn refusal(response: &str) -> String {
     let settings = StompSettings::default();
-    match session_over(64 * 1024, answer, &settings).await {
+    match session_over(64 * 1024, response, &settings).await {
         Ok(_) => panic!("the session is open"),
         Err(error) => error.to_string(),
     }
@@ -13,17 +13,20 @@ async fn refusal(answer: &str) -> String {
 
 #[tokio::test]
 async fn connect_has_the_login_unescaped_and_our_stomp_versions() {
-    for (spelling, passcode) in [(Spelling::AsIs, "se:cret\\1"), (Spelling::Doubled, "se:cret\\\\1")] {
-        let (near, far) = duplex(1000);
-        let mut peer = Peer::new(far);
-        let answer = async {
+    for (escaping, passcode) in [(Spelling::AsIs, "se:cret\\1"), (Spelling::Doubled, "se:cret\\\\1")] {
+        let (local, remote) = duplex(1000);
+        let mut peer = Peer::new(remote);
+        let server = async {
             let connect = peer.frame().await.unwrap();
             peer.say(CONNECTED).await;
             connect
         };
-        let (login, settings) = (login(), StompSettings::default());
-        let open = Connection::open(near, "mq1:61613", &login, spelling, &settings);
-        let (connection, connect) = tokio::join!(open, answer);
+        let login = login();
+        let settings = StompSettings::default();
+
+        let client = Connection::open(local, "mq1:61613", &login, escaping, &settings);
+        let (connection, connect) = tokio::join!(client, server);
+
         assert_eq!(connection.unwrap().connected().version, Version::V1_2);
         assert_eq!(connect.head[..3], ["CONNECT", "accept-version:1.0,1.1,1.2", "heart-beat:10000,10000"]);
         assert_eq!(connect.header("host"), Some("/"));
@@ -34,22 +37,22 @@ async fn connect_has_the_login_unescaped_and_our_stomp_versions() {
 
 #[tokio::test]
 async fn each_version_is_accepted() {
-    for (answer, version) in [
+    for (response, version) in [
         ("CONNECTED\nsession:1\n\n\0", Version::V1_0),
         ("CONNECTED\nversion:1.0\nheart-beat:x\n\n\0", Version::V1_0),
         ("CONNECTED\nversion:1.1\n\n\0\n", Version::V1_1),
         ("\n\nCONNECTED\r\nversion:1.2\r\n\r\n\0\r\n", Version::V1_2),
     ] {
         let settings = StompSettings::default();
-        let (connection, _peer) = session_over(1000, answer, &settings).await.unwrap();
+        let (connection, _peer) = session_over(1000, response, &settings).await.unwrap();
         assert_eq!(connection.connected().version, version);
     }
 }
 
 #[tokio::test]
 async fn frames_that_arrive_with_connected_are_kept() {
-    let answer = format!("{CONNECTED}RECEIPT\nreceipt-id:5\n\n\0");
-    let (mut connection, _peer) = session_over(1000, &answer, &StompSettings::default()).await.unwrap();
+    let response = format!("{CONNECTED}RECEIPT\nreceipt-id:5\n\n\0");
+    let (mut connection, _peer) = session_over(1000, &response, &StompSettings::default()).await.unwrap();
     assert!(matches!(connection.next().await, Ok(Incoming::Receipt(receipt)) if receipt.id == "5"));
 }
 
@@ -65,7 +68,7 @@ async fn the_error_for_a_rejected_login_has_the_text_of_the_broker() {
 
 #[tokio::test]
 async fn each_invalid_response_to_connect_has_its_own_error() {
-    for (answer, expected) in [
+    for (response, expected) in [
         ("AMQP\0\0\x09\x01", "invalid response to CONNECT: `AMQP\\x00\\x00\\t\\x01` is not a STOMP command"),
         ("CONNECTED\nversion:3.0\n\n\0", "invalid response to CONNECT: the upstream chose version `3.0`"),
         (
@@ -74,7 +77,7 @@ async fn each_invalid_response_to_connect_has_its_own_error() {
         ),
         ("RECEIPT\nreceipt-id:1\n\n\0", "invalid response to CONNECT: neither CONNECTED nor ERROR"),
     ] {
-        assert_eq!(refusal(answer).await, expected);
+        assert_eq!(refusal(response).await, expected);
     }
 }
 
@@ -86,22 +89,25 @@ async fn a_silent_peer_ends_the_handshake_in_time() {
 
 #[tokio::test]
 async fn a_value_that_would_break_the_frame_is_not_sent() {
-    let (near, far) = duplex(1000);
+    let (local, remote) = duplex(1000);
     let login = Login { host: "/\nlogin:root".into(), login: None, passcode: None, node: None };
+
     let error =
-        Connection::open(near, "mq1", &login, Spelling::AsIs, &StompSettings::default()).await.unwrap_err();
+        Connection::open(local, "mq1", &login, Spelling::AsIs, &StompSettings::default()).await.unwrap_err();
+
     assert!(matches!(error, HandshakeError::Value("host")));
-    assert!(Peer::new(far).frame().await.is_none());
+    assert!(Peer::new(remote).frame().await.is_none());
 }
 
 /// Accepts one connection, responds to its CONNECT, and returns the CONNECT.
-async fn answer_once(listener: &TcpListener, answer: &str) -> String {
+async fn answer_once(listener: &TcpListener, response: &str) -> String {
     let (mut stream, _) = listener.accept().await.unwrap();
     let mut connect = Vec::new();
     while !connect.ends_with(b"\0") {
         assert_ne!(stream.read_buf(&mut connect).await.unwrap(), 0);
     }
-    stream.write_all(answer.as_bytes()).await.unwrap();
+
+    stream.write_all(response.as_bytes()).await.unwrap();
     String::from_utf8(connect).unwrap()
 }
 
@@ -129,31 +135,36 @@ async fn listener() -> (TcpListener, u16) {
 
 #[tokio::test]
 async fn a_broker_that_rejects_is_skipped_like_one_that_is_down() {
-    let ((first, first_port), (second, second_port)) = (listener().await, listener().await);
+    let (first, first_port) = listener().await;
+    let (second, second_port) = listener().await;
     let upstream = upstream(&[first_port, second_port], None);
     let settings = StompSettings::default();
+
     let (connection, _, _) = tokio::join!(
         connect(&upstream, None, &settings),
         answer_once(&first, "ERROR\nmessage:standby\n\n\0"),
         answer_once(&second, CONNECTED),
     );
+
     assert_eq!(connection.unwrap().peer(), format!("127.0.0.1:{second_port}"));
 }
 
 #[tokio::test]
 async fn if_all_endpoints_fail_the_error_lists_every_reason() {
     let (first, first_port) = listener().await;
-    let (gone, gone_port) = listener().await;
-    drop(gone);
-    let upstream = upstream(&[first_port, gone_port], None);
+    let (closed_listener, closed_port) = listener().await;
+    drop(closed_listener);
+    let upstream = upstream(&[first_port, closed_port], None);
     let settings = StompSettings::default();
+
     let (result, _) = tokio::join!(
         connect(&upstream, None, &settings),
         answer_once(&first, "ERROR\nmessage:standby\n\n\0")
     );
+
     let text = result.err().unwrap().to_string();
     assert!(text.starts_with(&format!("127.0.0.1:{first_port}: the login was rejected: standby")), "{text}");
-    assert!(text.contains(&format!("; cannot reach 127.0.0.1:{gone_port} (")), "{text}");
+    assert!(text.contains(&format!("; cannot reach 127.0.0.1:{closed_port} (")), "{text}");
 }
 
 #[tokio::test]
@@ -161,6 +172,7 @@ async fn a_rejected_passcode_with_a_backslash_is_tried_in_the_other_spelling() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("passcode");
     std::fs::write(&file, "a\\b\n").unwrap();
+
     let (listener, port) = listener().await;
     let upstream = upstream(&[port], Some(file));
     let settings = StompSettings::default();
@@ -168,7 +180,9 @@ async fn a_rejected_passcode_with_a_backslash_is_tried_in_the_other_spelling() {
         let first = answer_once(&listener, "ERROR\nmessage:no\n\n\0").await;
         (first, answer_once(&listener, CONNECTED).await)
     };
+
     let (connection, (first, second)) = tokio::join!(connect(&upstream, None, &settings), broker);
+
     assert!(connection.is_ok());
     assert!(first.contains("\npasscode:a\\\\b\n"), "{first}");
     assert!(second.contains("\npasscode:a\\b\n"), "{second}");

@@ -59,34 +59,43 @@ impl Version {
     /// Whether this version defines all escapes in a header line. STOMP 1.2 calls any other escape a fatal protocol
     /// error.
     pub fn defines_escapes(self, mut line: &[u8]) -> bool {
-        while self > Self::V1_0
-            && let Some(at) = memchr::memchr(b'\\', line)
-        {
-            if line.get(at + 1).is_none_or(|&escaped| self.meaning(escaped).is_none()) {
+        if self == Self::V1_0 {
+            return true;
+        }
+
+        while let Some(backslash) = memchr::memchr(b'\\', line) {
+            let is_defined = line.get(backslash + 1).is_some_and(|&escaped| self.meaning(escaped).is_some());
+            if !is_defined {
                 return false;
             }
-            line = &line[at + 2..];
+            line = &line[backslash + 2..];
         }
         true
     }
 
     /// Unescapes a header name or value. Undefined escapes are left unchanged.
     #[inline]
-    pub fn unescape(self, written: &[u8]) -> Cow<'_, [u8]> {
-        if self == Self::V1_0 || memchr::memchr(b'\\', written).is_none() {
-            return Cow::Borrowed(written);
+    pub fn unescape(self, raw: &[u8]) -> Cow<'_, [u8]> {
+        if self == Self::V1_0 || memchr::memchr(b'\\', raw).is_none() {
+            return Cow::Borrowed(raw);
         }
-        Cow::Owned(self.decode_escapes(written))
+        Cow::Owned(self.decode_escapes(raw))
     }
 
     #[cold]
-    fn decode_escapes(self, written: &[u8]) -> Vec<u8> {
-        let mut plain = Vec::with_capacity(written.len());
-        let mut rest = written;
-        while let Some((&octet, after)) = rest.split_first() {
-            let escaped = after.first().filter(|_| octet == b'\\').and_then(|&escaped| self.meaning(escaped));
-            plain.push(escaped.unwrap_or(octet));
-            rest = if escaped.is_some() { &after[1..] } else { after };
+    fn decode_escapes(self, raw: &[u8]) -> Vec<u8> {
+        let mut plain = Vec::with_capacity(raw.len());
+        let mut rest = raw;
+        while let Some(&octet) = rest.split_off_first() {
+            if octet == b'\\'
+                && let Some(&escaped) = rest.first()
+                && let Some(unescaped) = self.meaning(escaped)
+            {
+                plain.push(unescaped);
+                rest = &rest[1..];
+            } else {
+                plain.push(octet);
+            }
         }
         plain
     }
@@ -103,11 +112,17 @@ impl Version {
     #[inline]
     fn put_escaped(self, plain: &[u8], out: &mut impl BufMut) {
         // Most headers need no escape.
-        if !plain.iter().any(|octet| matches!(octet, 0 | b'\n' | b'\r' | b':' | b'\\')) {
-            return out.put_slice(plain);
+        let has_special_octet = plain.iter().any(|octet| matches!(octet, 0 | b'\n' | b'\r' | b':' | b'\\'));
+        if !has_special_octet {
+            out.put_slice(plain);
+            return;
         }
-        for octet in plain {
-            out.put_slice(self.escape_of(*octet).unwrap_or(std::slice::from_ref(octet)));
+
+        for &octet in plain {
+            match self.escape_of(octet) {
+                Some(escape) => out.put_slice(escape),
+                None => out.put_u8(octet),
+            }
         }
     }
 }
@@ -119,9 +134,9 @@ mod tests {
     use super::*;
 
     #[track_caller]
-    fn check(version: Version, written: &str, plain: &str, is_defined: bool) {
-        assert_eq!(version.unescape(written.as_bytes()), plain.as_bytes(), "{written:?} at {version}");
-        assert_eq!(version.defines_escapes(written.as_bytes()), is_defined, "{written:?} at {version}");
+    fn check(version: Version, raw: &str, plain: &str, is_defined: bool) {
+        assert_eq!(version.unescape(raw.as_bytes()), plain.as_bytes(), "{raw:?} at {version}");
+        assert_eq!(version.defines_escapes(raw.as_bytes()), is_defined, "{raw:?} at {version}");
     }
 
     /// STOMP 1.2 and 1.1, "Value Encoding".

@@ -29,18 +29,20 @@ impl Budget {
 }
 
 impl Share {
-    /// The bytes that no share holds.
+    /// The bytes of the budget that are not reserved.
     pub(super) fn free(&self) -> usize {
         *self.budget.0.lock()
     }
 
-    /// Keeps `used` bytes reserved, and reserves up to `wanted` more. Returns the additional bytes reserved.
-    pub(super) fn hold(&mut self, used: usize, wanted: usize) -> usize {
-        let mut free = self.budget.0.lock();
-        let available = (*free + self.bytes).saturating_sub(used);
-        let more = wanted.min(available);
-        (*free, self.bytes) = (available - more, used + more);
-        more
+    /// Keeps `used_bytes` reserved, and reserves up to `requested_bytes` more. Returns the additional bytes reserved.
+    pub(super) fn hold(&mut self, used_bytes: usize, requested_bytes: usize) -> usize {
+        let mut free_bytes = self.budget.0.lock();
+        let available_bytes = (*free_bytes + self.bytes).saturating_sub(used_bytes);
+        let additional_bytes = requested_bytes.min(available_bytes);
+
+        *free_bytes = available_bytes - additional_bytes;
+        self.bytes = used_bytes + additional_bytes;
+        additional_bytes
     }
 }
 

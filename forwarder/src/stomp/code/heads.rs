@@ -1,8 +1,8 @@
 //! Dictionary and delta encoding for frame heads. Most header lines repeat an earlier line with slightly different
 //! numbers.
 //!
-//! A head is split into pieces after each newline and comma. The shape of a piece is its text with each number replaced
-//! by `0`. Both ends cache recent shapes, each with its last numbers. A piece is encoded as one byte,
+//! A head is split into chunks after each newline and comma. The shape of a chunk is its text with each number replaced
+//! by `0`. Both ends cache recent shapes, each with its last numbers. A chunk is encoded as one tag byte,
 //! `shape_index << 1 | has_deltas`, followed by any deltas.
 
 use std::io::Write as _;
@@ -13,7 +13,11 @@ use crate::series_code::{SeriesError, put_difference, put_text, take_difference,
 const SHAPES_MAX: u8 = 127;
 /// The reserved index that announces a new shape.
 const NEW: u8 = SHAPES_MAX;
-/// Longer pieces are split.
+/// The bit of a tag that announces deltas.
+const HAS_DELTAS_FLAG: u8 = 1;
+/// Stands for a number in a shape.
+const NUMBER_PLACEHOLDER: u8 = b'0';
+/// Longer chunks are split.
 const PIECE_BYTES_MAX: usize = 64;
 /// Larger numbers are split.
 const NUMBER_END: i64 = 10i64.pow(18);
@@ -34,59 +38,89 @@ struct Piece {
 
 impl Heads {
     pub(super) fn encode(&mut self, head: &[u8]) -> Vec<u8> {
-        let (mut code, mut piece) = (Vec::new(), Piece::default());
-        let texts = head.split_inclusive(|byte| matches!(byte, b'\n' | b','));
-        for text in texts.flat_map(|text| text.chunks(PIECE_BYTES_MAX)) {
-            piece.read(text);
-            let found = (0..).zip(&self.known).find(|(_, known)| known.shape == piece.shape).map(|it| it.0);
-            let place = found.unwrap_or_else(|| self.add(&piece.shape));
-            let last = &mut self.known[usize::from(place)].numbers;
-            let differs = *last != piece.numbers;
-            code.push(found.unwrap_or(NEW) << 1 | u8::from(differs));
-            if found.is_none() {
-                put_text(&piece.shape, &mut code);
-            }
-            for (last, &number) in last.iter_mut().zip(&piece.numbers).filter(|_| differs) {
-                put_difference(number, std::mem::replace(last, number), &mut code);
+        let mut out = Vec::new();
+        let mut chunk = Piece::default();
+        for segment in head.split_inclusive(|byte| matches!(byte, b'\n' | b',')) {
+            for text in segment.chunks(PIECE_BYTES_MAX) {
+                chunk.read(text);
+                self.encode_chunk(&chunk, &mut out);
             }
         }
-        code
+        out
     }
 
-    /// Fails if the decoded head exceeds `bytes_max`.
-    pub(super) fn decode(&mut self, mut code: &[u8], bytes_max: usize) -> Result<Vec<u8>, SeriesError> {
-        let mut head = Vec::new();
-        while let Some(&first) = code.split_off_first() {
-            let place = match first >> 1 {
-                NEW => match take_text(&mut code)? {
-                    shape if (1..=PIECE_BYTES_MAX).contains(&shape.len()) => self.add(shape),
-                    _ => return Err(SeriesError::Damaged),
-                },
-                place => place,
-            };
-            let piece = self.known.get_mut(usize::from(place)).ok_or(SeriesError::Damaged)?;
-            for number in piece.numbers.iter_mut().filter(|_| first & 1 == 1) {
-                *number = take_difference(&mut code, *number)?;
+    fn encode_chunk(&mut self, chunk: &Piece, out: &mut Vec<u8>) {
+        let cached_index = self.find_shape(&chunk.shape);
+        let index = match cached_index {
+            Some(index) => index,
+            None => self.add(&chunk.shape),
+        };
+
+        let previous_numbers = &mut self.known[usize::from(index)].numbers;
+        let has_deltas = *previous_numbers != chunk.numbers;
+        let flags = if has_deltas { HAS_DELTAS_FLAG } else { 0 };
+
+        if cached_index.is_some() {
+            out.push(index << 1 | flags);
+        } else {
+            out.push(NEW << 1 | flags);
+            put_text(&chunk.shape, out);
+        }
+
+        if has_deltas {
+            for (previous, &number) in previous_numbers.iter_mut().zip(&chunk.numbers) {
+                put_difference(number, *previous, out);
+                *previous = number;
             }
-            piece.write(&mut head);
-            if head.len() > bytes_max {
+        }
+    }
+
+    /// Fails if the decoded head exceeds `max_bytes`.
+    pub(super) fn decode(&mut self, mut input: &[u8], max_bytes: usize) -> Result<Vec<u8>, SeriesError> {
+        let mut head = Vec::new();
+        while let Some(&tag) = input.split_off_first() {
+            let mut index = tag >> 1;
+            if index == NEW {
+                let shape = take_text(&mut input)?;
+                if shape.is_empty() || shape.len() > PIECE_BYTES_MAX {
+                    return Err(SeriesError::Damaged);
+                }
+                index = self.add(shape);
+            }
+
+            let chunk = self.known.get_mut(usize::from(index)).ok_or(SeriesError::Damaged)?;
+            if tag & HAS_DELTAS_FLAG != 0 {
+                for number in &mut chunk.numbers {
+                    *number = take_difference(&mut input, *number)?;
+                }
+            }
+
+            chunk.write(&mut head);
+            if head.len() > max_bytes {
                 return Err(SeriesError::TooLong);
             }
         }
         Ok(head)
     }
 
+    /// The index of `shape` in the cache.
+    fn find_shape(&self, shape: &[u8]) -> Option<u8> {
+        let index = self.known.iter().position(|chunk| chunk.shape == shape)?;
+        u8::try_from(index).ok()
+    }
+
     /// Caches a shape with all its numbers set to 0. Returns its index.
     fn add(&mut self, shape: &[u8]) -> u8 {
-        let piece =
-            Piece { shape: shape.to_vec(), numbers: vec![0; memchr::memchr_iter(b'0', shape).count()] };
-        let place = self.next;
-        match self.known.get_mut(usize::from(place)) {
-            Some(oldest) => *oldest = piece,
-            None => self.known.push(piece),
+        let number_count = memchr::memchr_iter(NUMBER_PLACEHOLDER, shape).count();
+        let chunk = Piece { shape: shape.to_vec(), numbers: vec![0; number_count] };
+
+        let index = self.next;
+        match self.known.get_mut(usize::from(index)) {
+            Some(oldest) => *oldest = chunk,
+            None => self.known.push(chunk),
         }
-        self.next = (place + 1) % SHAPES_MAX;
-        place
+        self.next = (index + 1) % SHAPES_MAX;
+        index
     }
 }
 
@@ -95,24 +129,30 @@ impl Piece {
     fn read(&mut self, text: &[u8]) {
         self.shape.clear();
         self.numbers.clear();
+
         for &byte in text {
-            let digit = i64::from(byte) - i64::from(b'0');
-            match (self.shape.last(), self.numbers.last_mut()) {
-                _ if !byte.is_ascii_digit() => self.shape.push(byte),
-                (Some(b'0'), Some(number)) if (1..NUMBER_END / 10).contains(number) => {
-                    *number = *number * 10 + digit;
-                }
-                _ => {
-                    self.shape.push(b'0');
-                    self.numbers.push(digit);
-                }
+            if !byte.is_ascii_digit() {
+                self.shape.push(byte);
+                continue;
+            }
+
+            // The digit extends the current number, unless that is a leading zero or would become too large.
+            let digit = i64::from(byte - b'0');
+            if self.shape.last() == Some(&NUMBER_PLACEHOLDER)
+                && let Some(number) = self.numbers.last_mut()
+                && (1..NUMBER_END / 10).contains(number)
+            {
+                *number = *number * 10 + digit;
+            } else {
+                self.shape.push(NUMBER_PLACEHOLDER);
+                self.numbers.push(digit);
             }
         }
     }
 
     fn write(&self, out: &mut Vec<u8>) {
         let mut numbers = self.numbers.iter();
-        for text in self.shape.split(|&byte| byte == b'0') {
+        for text in self.shape.split(|&byte| byte == NUMBER_PLACEHOLDER) {
             out.extend_from_slice(text);
             if let Some(number) = numbers.next() {
                 // Writing into a Vec cannot fail.

@@ -14,16 +14,18 @@ async fn end_of(connection: &mut Connection<DuplexStream>) -> StompEnd {
 #[tokio::test(start_paused = true)]
 async fn heartbeats_are_sent_at_half_of_the_agreed_interval() {
     let (mut connection, mut peer) = session(BEATING).await;
-    let ours = async { timeout(Duration::from_secs(26), connection.next()).await.unwrap_err() };
-    let theirs = async {
+    let client = async { timeout(Duration::from_secs(26), connection.next()).await.unwrap_err() };
+    let server = async {
         // The peer's heartbeats keep the session alive. The peer counts ours.
         for _ in 0..5 {
             tokio::time::sleep(Duration::from_secs(5)).await;
             peer.say("\n").await;
         }
     };
-    tokio::join!(ours, theirs);
+
+    tokio::join!(client, server);
     drop(connection);
+
     assert!(peer.frame().await.is_none());
     assert_eq!(peer.beats, 5);
 }
@@ -32,25 +34,27 @@ async fn heartbeats_are_sent_at_half_of_the_agreed_interval() {
 async fn a_peer_is_dead_only_after_three_intervals() {
     let (mut connection, mut peer) = session(BEATING).await;
     let start = Instant::now();
-    let late = async {
+    let late_heartbeat = async {
         tokio::time::sleep(Duration::from_secs(29)).await;
         peer.say("\n").await;
     };
-    let (end, ()) = tokio::join!(end_of(&mut connection), late);
-    assert!(matches!(end, StompEnd::Silent(_)), "{end}");
+
+    let (error, ()) = tokio::join!(end_of(&mut connection), late_heartbeat);
+    assert!(matches!(error, StompEnd::Silent(_)), "{error}");
     assert_eq!(start.elapsed().as_secs(), 59);
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_part_of_a_frame_is_a_sign_of_life() {
     let (mut connection, mut peer) = session(BEATING).await;
-    let slowly = async {
+    let slow_peer = async {
         for byte in "RECEIPT\nreceipt-id:7\n\n\0".bytes() {
             tokio::time::sleep(Duration::from_secs(25)).await;
             peer.say([byte]).await;
         }
     };
-    let (incoming, ()) = tokio::join!(connection.next(), slowly);
+
+    let (incoming, ()) = tokio::join!(connection.next(), slow_peer);
     assert!(matches!(incoming, Ok(Incoming::Receipt(receipt)) if receipt.id == "7"));
 }
 
@@ -59,15 +63,16 @@ async fn a_part_of_a_frame_is_a_sign_of_life() {
 async fn a_peer_that_reads_queued_data_is_alive() {
     let (mut connection, mut peer) = session_over(1000, BEATING, &StompSettings::default()).await.unwrap();
     connection.send("/queue/q", std::iter::empty(), &vec![b'x'; 10_000].into());
-    let slowly = async {
+    let slow_peer = async {
         for _ in 0..5 {
             tokio::time::sleep(Duration::from_secs(25)).await;
             peer.stream.read_exact(&mut [0; 1000]).await.unwrap();
         }
     };
+
     let start = Instant::now();
-    let (end, ()) = tokio::join!(end_of(&mut connection), slowly);
-    assert!(matches!(end, StompEnd::Silent(_)), "{end}");
+    let (error, ()) = tokio::join!(end_of(&mut connection), slow_peer);
+    assert!(matches!(error, StompEnd::Silent(_)), "{error}");
     assert_eq!(start.elapsed().as_secs(), 5 * 25 + 30);
 }
 
@@ -76,6 +81,7 @@ async fn a_delayed_process_reads_before_it_declares_the_peer_dead() {
     let (mut connection, mut peer) = session(BEATING).await;
     peer.say("RECEIPT\nreceipt-id:7\n\n\0").await;
     advance(Duration::from_secs(1000)).await;
+
     assert!(matches!(connection.next().await, Ok(Incoming::Receipt(_))));
 }
 
@@ -97,6 +103,7 @@ async fn a_receiver_applying_backpressure_sends_heartbeats_and_never_times_out()
     let (mut connection, mut peer) = session(BEATING).await;
     peer.say("RECEIPT\nreceipt-id:7\n\n\0").await;
     assert!(timeout(Duration::from_secs(101), connection.hold()).await.is_err());
+
     // The peer's silence counts from here on only.
     assert!(matches!(connection.next().await, Ok(Incoming::Receipt(_))));
     drop(connection);
@@ -108,6 +115,7 @@ async fn a_peer_with_a_stalled_write_counts_as_silent() {
     let settings = StompSettings::default();
     let (mut connection, _peer) = session_over(1000, CONNECTED, &settings).await.unwrap();
     connection.send("/queue/q", std::iter::empty(), &vec![b'x'; 5000].into());
+
     assert_eq!(end_of(&mut connection).await, StompEnd::Silent(settings.stall_limit));
 }
 
@@ -115,28 +123,32 @@ async fn a_peer_with_a_stalled_write_counts_as_silent() {
 async fn the_connection_reads_while_it_writes() {
     let (mut connection, mut peer) = session_over(1000, CONNECTED, &StompSettings::default()).await.unwrap();
     connection.send("/queue/q", std::iter::empty(), &vec![b'x'; 500_000].into());
+
     // The peer reads only once all its receipts went out, and both pipes hold 1000 bytes.
-    let talk = async {
+    let server = async {
         for id in 0..1000 {
             peer.say(format!("RECEIPT\nreceipt-id:{id}\n\n\0\n")).await;
         }
         peer.frame().await.unwrap().body.len()
     };
-    let listen = async {
+    let client = async {
         let mut receipts = 0;
         while let Some(Incoming::Receipt(_)) = connection.flushed(0).await.unwrap() {
             receipts += 1;
         }
         receipts
     };
-    let (body_bytes, receipts) = tokio::join!(talk, listen);
-    assert_eq!((body_bytes, receipts), (500_000, 1000));
+
+    let (body_bytes, receipts) = tokio::join!(server, client);
+    assert_eq!(body_bytes, 500_000);
+    assert_eq!(receipts, 1000);
 }
 
 #[tokio::test]
 async fn an_error_frame_ends_the_connection_with_the_text_of_the_peer() {
     let (mut connection, mut peer) = session(CONNECTED).await;
     peer.say("RECEIPT\nreceipt-id:1\n\n\0\nERROR\nmessage:stop\n\nnot here\0\n").await;
+
     assert!(matches!(connection.next().await, Ok(Incoming::Receipt(_))));
     assert_eq!(end_of(&mut connection).await, StompEnd::Error("stop: not here".to_owned()));
 }
@@ -147,6 +159,7 @@ async fn frames_before_the_end_are_returned_first() {
     peer.say("RECEIPT\nreceipt-id:1\n\n\0\nRECEIPT\nrec").await;
     drop(peer);
     connection.send("/queue/q", std::iter::empty(), &Bytes::from_static(b"x"));
+
     assert!(matches!(connection.next().await, Ok(Incoming::Receipt(_))));
     assert!(matches!(end_of(&mut connection).await, StompEnd::Closed(_)));
 }
@@ -157,20 +170,22 @@ async fn an_error_frame_is_read_after_a_failed_write() {
     let stream = tokio_test_stream("ERROR\nmessage:queue is full\n\n\0");
     let mut connection = Connection::raw(stream, "mq1:61613", &StompSettings::default());
     connection.send("/queue/q", std::iter::empty(), &Bytes::from_static(b"x"));
-    let end = connection.next().await.unwrap_err();
-    assert_eq!(end, StompEnd::Error("queue is full".to_owned()));
+
+    let error = connection.next().await.unwrap_err();
+    assert_eq!(error, StompEnd::Error("queue is full".to_owned()));
 }
 
 #[tokio::test]
 async fn an_end_after_a_failed_write_reports_why_the_write_failed() {
     let mut connection = Connection::raw(tokio_test_stream(""), "mq1:61613", &StompSettings::default());
     connection.send("/queue/q", std::iter::empty(), &Bytes::from_static(b"x"));
-    let end = connection.next().await.unwrap_err();
-    assert_eq!(end, StompEnd::Closed("the upstream closed it, and writing failed: broken pipe".to_owned()));
+
+    let error = connection.next().await.unwrap_err();
+    assert_eq!(error, StompEnd::Closed("the upstream closed it, and writing failed: broken pipe".to_owned()));
 }
 
-fn tokio_test_stream(words: &'static str) -> impl AsyncRead + AsyncWrite + Unpin {
-    tokio::io::join(words.as_bytes(), FailingWriter)
+fn tokio_test_stream(input: &'static str) -> impl AsyncRead + AsyncWrite + Unpin {
+    tokio::io::join(input.as_bytes(), FailingWriter)
 }
 
 struct FailingWriter;
@@ -204,15 +219,16 @@ async fn a_failed_write_without_an_error_frame_ends_the_connection_soon() {
     let stream = tokio::io::join(tokio::io::duplex(1).0, FailingWriter);
     let mut connection = Connection::raw(stream, "mq1:61613", &StompSettings::default());
     connection.send("/queue/q", std::iter::empty(), &Bytes::from_static(b"x"));
-    let end = timeout(Duration::from_secs(10), connection.next()).await.unwrap().unwrap_err();
-    assert!(matches!(end, StompEnd::Closed(_)), "{end}");
+
+    let error = timeout(Duration::from_secs(10), connection.next()).await.unwrap().unwrap_err();
+    assert!(matches!(error, StompEnd::Closed(_)), "{error}");
 }
 
 #[tokio::test]
 async fn close_waits_for_the_receipt_of_disconnect() {
     let (connection, peer) = session(CONNECTED).await;
-    let (closed, frames) = tokio::join!(connection.close(Duration::from_secs(5)), peer.confirm_all());
-    assert_eq!(closed, Ok(()));
+    let (result, frames) = tokio::join!(connection.close(Duration::from_secs(5)), peer.confirm_all());
+    assert_eq!(result, Ok(()));
     assert_eq!(frames.iter().map(|frame| frame.command()).collect::<Vec<_>>(), ["DISCONNECT"]);
 }
 
@@ -224,6 +240,7 @@ async fn close_ends_the_subscriptions_before_the_session() {
     for id in ["0", "more-7"] {
         connection.subscribe("/queue/q", id, std::iter::empty());
     }
+
     let broker = async {
         for command in ["SUBSCRIBE", "SUBSCRIBE", "UNSUBSCRIBE", "UNSUBSCRIBE"] {
             assert_eq!(peer.frame().await.unwrap().command(), command);
@@ -233,8 +250,9 @@ async fn close_ends_the_subscriptions_before_the_session() {
         peer.say("RECEIPT\nreceipt-id:unsubscribe\n\n\0".repeat(2)).await;
         peer.confirm_all().await
     };
-    let (closed, frames) = tokio::join!(connection.close(Duration::from_secs(5)), broker);
-    assert_eq!(closed, Ok(()));
+
+    let (result, frames) = tokio::join!(connection.close(Duration::from_secs(5)), broker);
+    assert_eq!(result, Ok(()));
     assert_eq!(frames.iter().map(|frame| frame.command()).collect::<Vec<_>>(), ["DISCONNECT"]);
 }
 
@@ -254,12 +272,14 @@ async fn a_small_message_does_not_keep_a_whole_read_buffer_in_memory() {
         let Ok(Incoming::Message(message)) = connection.next().await else { panic!() };
         bodies.push(message.body);
     }
+
     // Consecutive bodies share a buffer, so nearly all are adjacent in memory.
-    let far = bodies.windows(2).filter(|pair| {
-        let (one, next) = (pair[0].as_ptr() as usize, pair[1].as_ptr() as usize);
-        next.wrapping_sub(one) > 1000
+    let distant_pairs = bodies.windows(2).filter(|pair| {
+        let address = pair[0].as_ptr() as usize;
+        let next_address = pair[1].as_ptr() as usize;
+        next_address.wrapping_sub(address) > 1000
     });
-    assert!(far.count() < 5);
+    assert!(distant_pairs.count() < 5);
 }
 
 proptest! {

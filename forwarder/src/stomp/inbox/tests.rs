@@ -3,20 +3,22 @@ use proptest::prelude::*;
 
 const SMALL: FrameLimits = FrameLimits { head_bytes_max: 200, body_bytes_max: 10 };
 
-/// Returns all frames of `stream`. Feeds it in pieces of the given sizes, and then the rest at once.
+/// Returns all frames of `stream`. Feeds it in chunks of the given sizes, and then the rest at once.
 fn frames_of(
     stream: &[u8],
-    pieces: impl IntoIterator<Item = usize>,
+    chunk_sizes: impl IntoIterator<Item = usize>,
     limits: FrameLimits,
 ) -> Result<Vec<RawFrame>, FrameError> {
     let mut inbox = Inbox::new(limits);
     let mut frames = Vec::new();
     let mut rest = stream;
-    let mut pieces = pieces.into_iter();
+    let mut chunk_sizes = chunk_sizes.into_iter();
+
     while !rest.is_empty() {
-        let (piece, after) = rest.split_at(pieces.next().unwrap_or(rest.len()).clamp(1, rest.len()));
-        rest = after;
-        inbox.buffer().extend_from_slice(piece);
+        let size = chunk_sizes.next().unwrap_or(rest.len()).clamp(1, rest.len());
+        inbox.buffer().extend_from_slice(&rest[..size]);
+        rest = &rest[size..];
+
         while let Some(frame) = inbox.next()? {
             frames.push(frame);
         }
@@ -30,9 +32,9 @@ fn frame(head: &str, body: &str, cut_bytes: usize) -> RawFrame {
 
 #[track_caller]
 fn check(stream: &str, expected: &[RawFrame]) {
-    for piece in 1..=stream.len() {
-        let frames = frames_of(stream.as_bytes(), std::iter::repeat(piece), SMALL);
-        assert_eq!(frames.as_deref(), Ok(expected), "in pieces of {piece}");
+    for chunk_size in 1..=stream.len() {
+        let frames = frames_of(stream.as_bytes(), std::iter::repeat(chunk_size), SMALL);
+        assert_eq!(frames.as_deref(), Ok(expected), "in chunks of {chunk_size}");
     }
 }
 
@@ -51,25 +53,29 @@ fn line_ends_may_be_crlf() {
 #[test]
 fn a_body_ends_at_nul_or_after_its_length() {
     check("MESSAGE\n\nab\nc\0\n", &[frame("MESSAGE\n\n", "ab\nc", 0)]);
+
     let head = "MESSAGE\ncontent-length:5\n\n";
     check(&format!("{head}a\0b\0c\0"), &[frame(head, "a\0b\0c", 0)]);
+
     let head = "MESSAGE\ncontent-length:0\n\n";
     check(&format!("{head}\0\n"), &[frame(head, "", 0)]);
 }
 
 #[test]
 fn a_body_over_the_limit_is_truncated_and_the_next_frame_is_read() {
-    let after = || frame("RECEIPT\n\n", "", 0);
-    check("MESSAGE\n\n0123456789\0RECEIPT\n\n\0", &[frame("MESSAGE\n\n", "0123456789", 0), after()]);
-    check("MESSAGE\n\n0123456789abc\0RECEIPT\n\n\0", &[frame("MESSAGE\n\n", "0123456789", 3), after()]);
+    let next_frame = || frame("RECEIPT\n\n", "", 0);
+    check("MESSAGE\n\n0123456789\0RECEIPT\n\n\0", &[frame("MESSAGE\n\n", "0123456789", 0), next_frame()]);
+    check("MESSAGE\n\n0123456789abc\0RECEIPT\n\n\0", &[frame("MESSAGE\n\n", "0123456789", 3), next_frame()]);
+
     let head = "MESSAGE\ncontent-length:13\n\n";
-    check(&format!("{head}0123456789a\0c\0\nRECEIPT\n\n\0"), &[frame(head, "0123456789", 3), after()]);
+    check(&format!("{head}0123456789a\0c\0\nRECEIPT\n\n\0"), &[frame(head, "0123456789", 3), next_frame()]);
 }
 
 #[test]
 fn a_large_body_is_skipped_without_buffering() {
     let mut inbox = Inbox::new(SMALL);
     inbox.buffer().extend_from_slice(b"MESSAGE\ncontent-length:99999999999\n\n");
+
     for _ in 0..100 {
         inbox.buffer().extend_from_slice(&[b'x'; 1000]);
         assert_eq!(inbox.next(), Ok(None));
@@ -79,8 +85,8 @@ fn a_large_body_is_skipped_without_buffering() {
 
 #[track_caller]
 fn check_error(stream: &[u8], expected: &str) {
-    for pieces in [1, stream.len()] {
-        let error = frames_of(stream, std::iter::repeat(pieces), SMALL).unwrap_err();
+    for chunk_size in [1, stream.len()] {
+        let error = frames_of(stream, std::iter::repeat(chunk_size), SMALL).unwrap_err();
         assert_eq!(error.to_string(), expected);
     }
 }
@@ -90,22 +96,27 @@ fn data_other_than_stomp_is_an_error_at_once() {
     let mut inbox = Inbox::new(SMALL);
     inbox.buffer().extend_from_slice(b"AMQP\0\0\x09\x01");
     assert_eq!(inbox.next(), Err(FrameError::Command("AMQP\\x00\\x00\\t\\x01".to_owned())));
+
     check_error(b"MESSAGE\ncontent-length:x\n\n\0", "content-length `x` is not a number");
     check_error(b"MESSAGE\ncontent-length:2\n\nabc\0", "a frame with content-length 2 does not end in NUL");
-    let long = format!("MESSAGE\nack:{}", "y".repeat(300));
-    check_error(long.as_bytes(), "the frame headers exceed 200 bytes");
+
+    let long_head = format!("MESSAGE\nack:{}", "y".repeat(300));
+    check_error(long_head.as_bytes(), "the frame headers exceed 200 bytes");
 }
 
 #[test]
 fn unknown_headers_may_have_any_length() {
     let head = "MESSAGE\nack:7\n";
     let notes = "note:1\n".repeat(50);
-    let huge = "y".repeat(3 * 4096);
-    let stream = format!("{head}{notes}note:{huge}\n\nbody\0RECEIPT\n\n\0");
-    for piece in [1, 7, 150, stream.len()] {
+    let huge_value = "y".repeat(3 * 4096);
+    let stream = format!("{head}{notes}note:{huge_value}\n\nbody\0RECEIPT\n\n\0");
+
+    for chunk_size in [1, 7, 150, stream.len()] {
         let limits = FrameLimits { head_bytes_max: 5000, ..SMALL };
-        let frames = frames_of(stream.as_bytes(), std::iter::repeat(piece), limits).unwrap();
-        assert_eq!((&frames[0].body[..], frames.len()), (&b"body"[..], 2), "in pieces of {piece}");
+        let frames = frames_of(stream.as_bytes(), std::iter::repeat(chunk_size), limits).unwrap();
+
+        assert_eq!(frames.len(), 2, "in chunks of {chunk_size}");
+        assert_eq!(&frames[0].body[..], b"body", "in chunks of {chunk_size}");
         assert!(frames[0].head.starts_with(head.as_bytes()), "{:?}", frames[0].head);
     }
 }
@@ -122,13 +133,14 @@ fn tls_and_http_are_recognized() {
 
 fn any_frame() -> impl Strategy<Value = Vec<u8>> {
     let body = prop::collection::vec(any::<u8>(), 0..30);
-    let beats = prop::collection::vec(prop::sample::select(vec!["\n", "\r\n"]), 0..4);
-    (body, any::<bool>(), any::<bool>(), beats).prop_map(|(body, has_length, crlf, beats)| {
-        let end = if crlf { "\r\n" } else { "\n" };
+    let heartbeats = prop::collection::vec(prop::sample::select(vec!["\n", "\r\n"]), 0..4);
+    (body, any::<bool>(), any::<bool>(), heartbeats).prop_map(|(body, has_length, crlf, heartbeats)| {
+        let line_end = if crlf { "\r\n" } else { "\n" };
         let body: Vec<u8> = body.into_iter().filter(|&byte| has_length || byte != 0).collect();
-        let length = if has_length { format!("content-length:{}{end}", body.len()) } else { String::new() };
-        let head = format!("MESSAGE{end}x:y{end}{length}{end}");
-        [head.as_bytes(), &body, b"\0", beats.concat().as_bytes()].concat()
+        let length =
+            if has_length { format!("content-length:{}{line_end}", body.len()) } else { String::new() };
+        let head = format!("MESSAGE{line_end}x:y{line_end}{length}{line_end}");
+        [head.as_bytes(), &body, b"\0", heartbeats.concat().as_bytes()].concat()
     })
 }
 
@@ -136,29 +148,29 @@ proptest! {
     #[test]
     fn any_chunking_gives_the_same_frames(
         frames in prop::collection::vec(any_frame(), 1..6),
-        pieces in prop::collection::vec(1usize..40, 0..60),
+        chunk_sizes in prop::collection::vec(1usize..40, 0..60),
     ) {
         let stream = frames.concat();
-        let whole = frames_of(&stream, [], SMALL).unwrap();
-        prop_assert_eq!(whole.len(), frames.len());
-        prop_assert_eq!(frames_of(&stream, pieces, SMALL).unwrap(), whole);
+        let parsed_frames = frames_of(&stream, [], SMALL).unwrap();
+        prop_assert_eq!(parsed_frames.len(), frames.len());
+        prop_assert_eq!(frames_of(&stream, chunk_sizes, SMALL).unwrap(), parsed_frames);
     }
 
     #[test]
     fn garbage_gives_the_same_error_in_any_chunking(
         stream in prop::collection::vec(any::<u8>(), 0..300),
-        pieces in prop::collection::vec(1usize..40, 0..60),
+        chunk_sizes in prop::collection::vec(1usize..40, 0..60),
     ) {
-        // An error quotes the bytes that were there when it was found, so its text depends on the pieces.
+        // An error quotes the bytes that were there when it was found, so its text depends on the chunk sizes.
         let kind = |frames: Result<Vec<RawFrame>, FrameError>| frames.map_err(|error| std::mem::discriminant(&error));
-        prop_assert_eq!(kind(frames_of(&stream, pieces, SMALL)), kind(frames_of(&stream, [], SMALL)));
+        prop_assert_eq!(kind(frames_of(&stream, chunk_sizes, SMALL)), kind(frames_of(&stream, [], SMALL)));
     }
 
     #[test]
     fn no_prefix_of_a_frame_is_a_frame(frame in any_frame(), cut in any::<prop::sample::Index>()) {
         let nul = frame.iter().rposition(|&byte| byte == 0).unwrap();
         let prefix = &frame[..cut.index(nul + 1)];
-        let whole = frames_of(prefix, [], SMALL).unwrap();
-        prop_assert_eq!(whole, Vec::new());
+        let parsed_frames = frames_of(prefix, [], SMALL).unwrap();
+        prop_assert_eq!(parsed_frames, Vec::new());
     }
 }

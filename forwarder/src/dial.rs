@@ -60,22 +60,29 @@ pub struct Unreachable {
 impl Unreachable {
     /// Whether a host refused the connection, and no other address timed out. Nothing is listening then.
     pub fn is_refused(&self) -> bool {
-        let any_is = |kind| self.attempts.iter().any(|(_, error)| error.kind() == kind);
-        any_is(io::ErrorKind::ConnectionRefused) && !any_is(io::ErrorKind::TimedOut)
+        let has_error = |kind| self.attempts.iter().any(|(_, error)| error.kind() == kind);
+        has_error(io::ErrorKind::ConnectionRefused) && !has_error(io::ErrorKind::TimedOut)
     }
 }
 
 impl fmt::Display for Unreachable {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "cannot reach {}", self.endpoint)?;
-        for (place, (address, cause)) in self.attempts.iter().enumerate() {
-            f.write_str(if place == 0 { " (" } else { ", " })?;
+        if self.attempts.is_empty() {
+            return Ok(());
+        }
+
+        f.write_str(" (")?;
+        for (index, (address, cause)) in self.attempts.iter().enumerate() {
+            if index > 0 {
+                f.write_str(", ")?;
+            }
             match address {
                 Some(address) => write!(f, "{address}: {cause}")?,
                 None => write!(f, "DNS lookup failed: {cause}")?,
             }
         }
-        f.write_str(if self.attempts.is_empty() { "" } else { ")" })
+        f.write_str(")")
     }
 }
 
@@ -86,6 +93,8 @@ impl Fault for Unreachable {
             Some(_) if is_unanswered(error) => FaultKind::Unreachable,
             Some(_) => FaultKind::Other,
         });
+
+        // The kinds are ordered by precedence.
         kinds.min().unwrap_or_default().at(&self.endpoint)
     }
 }
@@ -99,7 +108,8 @@ pub(crate) fn is_unanswered(error: &io::Error) -> bool {
 /// Resolves an endpoint and tries each address in turn. The addresses share the timeout `limit`, but each gets a
 /// minimum, so unresponsive addresses cannot prevent the next one from being tried.
 pub async fn dial_endpoint(endpoint: &Endpoint, limit: Duration) -> Result<TcpStream, Unreachable> {
-    Ok(dial(endpoint, limit).await?.0)
+    let (stream, _) = dial(endpoint, limit).await?;
+    Ok(stream)
 }
 
 /// Connects as [`dial_endpoint`] does, and also returns the address.
@@ -107,28 +117,30 @@ pub(crate) async fn dial(
     endpoint: &Endpoint,
     limit: Duration,
 ) -> Result<(TcpStream, SocketAddr), Unreachable> {
+    let addresses = match names::resolve(endpoint).await {
+        Ok(addresses) => addresses,
+        Err(cause) => return Err(Unreachable { endpoint: endpoint.clone(), attempts: vec![(None, cause)] }),
+    };
+
+    let started_at = Instant::now();
     let mut attempts = Vec::new();
-    match names::resolve(endpoint).await {
-        Err(cause) => attempts.push((None, cause)),
-        Ok(addresses) => {
-            let began = Instant::now();
-            let count = addresses.len();
-            for (tried, address) in addresses.into_iter().enumerate() {
-                let share = share(limit, limit.saturating_sub(began.elapsed()), count - tried);
-                match dial_address(address, share).await {
-                    Ok(stream) => return Ok((stream, address)),
-                    Err(cause) => attempts.push((Some(address), cause)),
-                }
-            }
+    for (index, &address) in addresses.iter().enumerate() {
+        let remaining_time = limit.saturating_sub(started_at.elapsed());
+        let attempt_timeout = share(limit, remaining_time, addresses.len() - index);
+        match dial_address(address, attempt_timeout).await {
+            Ok(stream) => return Ok((stream, address)),
+            Err(cause) => attempts.push((Some(address), cause)),
         }
     }
+
     Err(Unreachable { endpoint: endpoint.clone(), attempts })
 }
 
-/// The timeout for the next address: an equal share of the time `left` out of the total `all`.
-fn share(all: Duration, left: Duration, addresses: usize) -> Duration {
-    let addresses = u32::try_from(addresses.max(1)).unwrap_or(u32::MAX);
-    (left / addresses).max(ADDRESS_TIME_MIN.min(all))
+/// The timeout for the next address: an equal share of the remaining time.
+fn share(total_timeout: Duration, remaining_time: Duration, remaining_addresses: usize) -> Duration {
+    let divisor = u32::try_from(remaining_addresses.max(1)).unwrap_or(u32::MAX);
+    let min_timeout = ADDRESS_TIME_MIN.min(total_timeout);
+    (remaining_time / divisor).max(min_timeout)
 }
 
 /// Connects as [`dial_endpoint`] does, and watches the path of the connection.
@@ -145,11 +157,14 @@ pub(crate) async fn dial_watched(
 
 async fn dial_address(address: SocketAddr, limit: Duration) -> io::Result<TcpStream> {
     let stream = within(limit, TcpStream::connect(address)).await?;
+
     // Connecting to an unused local port in the ephemeral range can cause a TCP self-connect, and the link would then
     // confirm its own batches. A connection that was already reset has no peer address, and fails on first use.
-    if stream.peer_addr().ok() == Some(stream.local_addr()?) {
+    let is_self_connect = stream.peer_addr().ok() == Some(stream.local_addr()?);
+    if is_self_connect {
         return Err(io::Error::new(io::ErrorKind::ConnectionRefused, "nothing is listening on that port"));
     }
+
     stream.set_nodelay(true)?;
     let keepalive = TcpKeepalive::new()
         .with_time(KEEPALIVE_IDLE)
@@ -157,13 +172,18 @@ async fn dial_address(address: SocketAddr, limit: Duration) -> io::Result<TcpStr
         .with_retries(KEEPALIVE_PROBES);
     SockRef::from(&stream).set_tcp_keepalive(&keepalive)?;
     kernel::probe_at_least_every(&stream, PROBE_EVERY_MS);
+
     Ok(stream)
 }
 
 async fn within<T>(limit: Duration, work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
-    let silent =
-        |_| io::Error::new(io::ErrorKind::TimedOut, format!("no response within {}", Rounded(limit)));
-    timeout(limit, work).await.map_err(silent)?
+    match timeout(limit, work).await {
+        Ok(result) => result,
+        Err(_) => {
+            let message = format!("no response within {}", Rounded(limit));
+            Err(io::Error::new(io::ErrorKind::TimedOut, message))
+        }
+    }
 }
 
 #[cfg(test)]
@@ -215,12 +235,12 @@ mod tests {
 
     #[test]
     fn addresses_share_the_timeout_but_each_has_a_minimum() {
-        let all = CONNECT_TIMEOUT;
-        assert_eq!(share(all, all, 1), all);
-        assert_eq!(share(all, all, 2), all / 2);
-        assert_eq!(share(all, all / 2, 1), all / 2);
-        assert_eq!(share(all, all, 20), ADDRESS_TIME_MIN);
-        assert_eq!(share(all, Duration::ZERO, 1), ADDRESS_TIME_MIN);
+        let total = CONNECT_TIMEOUT;
+        assert_eq!(share(total, total, 1), total);
+        assert_eq!(share(total, total, 2), total / 2);
+        assert_eq!(share(total, total / 2, 1), total / 2);
+        assert_eq!(share(total, total, 20), ADDRESS_TIME_MIN);
+        assert_eq!(share(total, Duration::ZERO, 1), ADDRESS_TIME_MIN);
         assert_eq!(share(ADDRESS_TIME_MIN / 2, ADDRESS_TIME_MIN / 2, 20), ADDRESS_TIME_MIN / 2);
     }
 

@@ -71,8 +71,8 @@ impl From<hyper::Error> for HttpError {
     fn from(error: hyper::Error) -> Self {
         // The root cause is more useful than "connection error". For example, the server may require a certificate.
         let mut cause: &dyn Error = &error;
-        while let Some(earlier) = cause.source() {
-            cause = earlier;
+        while let Some(source) = cause.source() {
+            cause = source;
         }
         Self::Broken(cause.to_string())
     }
@@ -100,63 +100,86 @@ impl HttpConnection {
             Some(proxy) => tunnel(proxy, endpoint, limit).await?,
             None => dial_watched(endpoint, limit).await?,
         };
+
         let transport = match tls {
             None => Transport::Left(stream),
             Some(tls) => {
                 let files = tls.files().await?;
-                let begun = path.wait_for(HANDSHAKE_SILENCE_MAX, files.begin_at(stream, endpoint)).await;
-                Transport::Right(Box::new(begun.ok_or(TlsError::Silent(HANDSHAKE_SILENCE_MAX))??))
+                let handshake = files.begin_at(stream, endpoint);
+                match path.wait_for(HANDSHAKE_SILENCE_MAX, handshake).await {
+                    Some(tls_stream) => Transport::Right(Box::new(tls_stream?)),
+                    None => return Err(TlsError::Silent(HANDSHAKE_SILENCE_MAX).into()),
+                }
             }
         };
         let (requests, driver) =
             http1::Builder::new().max_buf_size(BUFFER_BYTES_MAX).handshake(TokioIo::new(transport)).await?;
-        let usual_port = if tls.is_some() { ":443" } else { ":80" };
+
+        let default_port = if tls.is_some() { ":443" } else { ":80" };
         let address = endpoint.to_string();
-        let host = HeaderValue::from_str(address.strip_suffix(usual_port).unwrap_or(&address))?;
+        let host = HeaderValue::from_str(address.strip_suffix(default_port).unwrap_or(&address))?;
+
         Ok((Self { requests, driver: Box::pin(driver).fuse(), host }, path))
     }
 
     /// Whether the server has not closed the connection.
     pub fn is_open(&mut self) -> bool {
-        !self.driver.is_terminated() && (&mut self.driver).now_or_never().is_none()
+        if self.driver.is_terminated() {
+            return false;
+        }
+
+        // The driver only notices a close when it is polled.
+        (&mut self.driver).now_or_never().is_none()
     }
 
-    /// Sends a request and reads the whole response. Keeps only about the first `bytes_max` bytes, because Prometheus
+    /// Sends a request and reads the whole response. Keeps only about the first `max_bytes` bytes, because Prometheus
     /// may return one line per rejected sample.
     pub async fn exchange(
         &mut self,
         request: Request<Bytes>,
-        bytes_max: usize,
+        max_bytes: usize,
     ) -> Result<Response<Bytes>, HttpError> {
         let (head, mut body) = self.send(request).await?.into_parts();
-        let read = async {
-            let mut kept = Vec::new();
+
+        let read_body = async {
+            let mut content = Vec::new();
             while let Some(frame) = body.frame().await {
                 let frame = frame.map_err(|error| HttpError::Body(error.to_string()))?;
-                kept.extend(frame.data_ref().filter(|_| kept.len() < bytes_max).into_iter().flatten());
+                if content.len() < max_bytes
+                    && let Some(chunk) = frame.data_ref()
+                {
+                    content.extend_from_slice(chunk);
+                }
             }
-            Ok(kept)
+            Ok(content)
         };
-        Ok(Response::from_parts(head, self.drive(read).await?.into()))
+        let content = self.drive(read_body).await?;
+
+        Ok(Response::from_parts(head, content.into()))
     }
 
     /// Sends a request and reads the response headers.
     async fn send(&mut self, mut request: Request<Bytes>) -> Result<Response<Incoming>, HttpError> {
         request.headers_mut().insert(HOST, self.host.clone());
-        let answer = self.requests.send_request(request.map(Full::new));
-        self.drive(async { Ok(answer.await?) }).await
+        let response = self.requests.send_request(request.map(Full::new));
+        self.drive(async { Ok(response.await?) }).await
     }
 
-    /// Drives the connection's I/O until `answer` completes.
-    async fn drive<T>(&mut self, answer: impl Future<Output = Result<T, HttpError>>) -> Result<T, HttpError> {
-        let mut answer = pin!(answer);
-        tokio::select! {
-            answer = &mut answer => answer,
-            // The server has closed the connection, but the end of its response may still be unread.
-            ended = &mut self.driver => match (answer.await, ended) {
-                (Err(_), Err(error)) => Err(error.into()),
-                (answer, _) => answer,
-            },
+    /// Drives the connection's I/O until `response` completes.
+    async fn drive<T>(
+        &mut self,
+        response: impl Future<Output = Result<T, HttpError>>,
+    ) -> Result<T, HttpError> {
+        let mut response = pin!(response);
+        let driver_result = tokio::select! {
+            result = &mut response => return result,
+            result = &mut self.driver => result,
+        };
+
+        // The server has closed the connection, but the end of its response may still be unread.
+        match (response.await, driver_result) {
+            (Err(_), Err(connection_error)) => Err(connection_error.into()),
+            (result, _) => result,
         }
     }
 }

@@ -96,7 +96,8 @@ impl TlsFiles {
     /// Starts a TLS session over `stream`. The peer's certificate must be valid for `host`. The caller applies the
     /// timeout.
     pub async fn begin(&self, stream: TcpStream, host: &str) -> Result<TlsStream, TlsError> {
-        self.handshake(stream, host, &Arc::new(Verifier::new(&self.authorities, host)?)).await
+        let verifier = Arc::new(Verifier::new(&self.authorities, host)?);
+        self.handshake(stream, host, &verifier).await
     }
 
     /// Like [`Self::begin`], but also records the certificate expiry of `endpoint`.
@@ -106,9 +107,13 @@ impl TlsFiles {
         endpoint: &Endpoint,
     ) -> Result<TlsStream, TlsError> {
         let verifier = Arc::new(Verifier::new(&self.authorities, &endpoint.host)?);
-        let session = self.handshake(stream, &endpoint.host, &verifier).await;
-        verifier.expiry().into_iter().for_each(|expiry| expiry::record(endpoint, expiry));
-        session
+        let result = self.handshake(stream, &endpoint.host, &verifier).await;
+
+        // The expiry is recorded even if the certificate was rejected.
+        if let Some(expires_at) = verifier.expiry() {
+            expiry::record(endpoint, expires_at);
+        }
+        result
     }
 
     async fn handshake(
@@ -118,20 +123,23 @@ impl TlsFiles {
         verifier: &Arc<Verifier>,
     ) -> Result<TlsStream, TlsError> {
         let name = ServerName::try_from(host.to_owned()).map_err(|_| TlsError::Host(host.to_owned()))?;
-        let presenter = Arc::new(Presenter::new(self.identity.clone()));
-        let versions = ClientConfig::builder_with_provider(provider()).with_safe_default_protocol_versions();
-        let versions = versions.map_err(|error| TlsError::Handshake(error.to_string()))?;
+        let client_cert = Arc::new(Presenter::new(self.identity.clone()));
+
+        let builder = ClientConfig::builder_with_provider(provider())
+            .with_safe_default_protocol_versions()
+            .map_err(|error| TlsError::Handshake(error.to_string()))?;
         // The custom verifier leaves the decision to webpki, and only adds an explanation.
-        let mut config = versions
+        let mut config = builder
             .dangerous()
             .with_custom_certificate_verifier(verifier.clone())
-            .with_client_cert_resolver(presenter.clone());
+            .with_client_cert_resolver(client_cert.clone());
         // A link keeps one session for hours, and its files may have changed before the next one.
         config.resumption = Resumption::disabled();
+
         match TlsConnector::from(Arc::new(config)).connect(name, stream).await {
-            Ok(stream) => Ok(TlsStream::new(stream, presenter)),
+            Ok(stream) => Ok(TlsStream::new(stream, client_cert)),
             Err(error) => {
-                let text = verifier.refusal().unwrap_or_else(|| explain::handshake(&error, &presenter));
+                let text = verifier.refusal().unwrap_or_else(|| explain::handshake(&error, &client_cert));
                 Err(TlsError::Handshake(text))
             }
         }

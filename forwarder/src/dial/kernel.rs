@@ -35,6 +35,8 @@ impl TcpState {
 
     pub(crate) fn of(socket: &impl AsFd) -> io::Result<Self> {
         let info = tcp_info(socket)?;
+        let ms_since_received = info.tcpi_last_ack_recv.min(info.tcpi_last_data_recv);
+
         Ok(Self {
             acknowledged_bytes: info.tcpi_bytes_acked,
             unacknowledged_bytes: unacknowledged_bytes(socket)?,
@@ -42,9 +44,7 @@ impl TcpState {
             // Linux reports the window since version 5.4.
             is_window_open: info.tcpi_unacked > 0 || info.tcpi_snd_wnd >= info.tcpi_snd_mss,
             unanswered_probes: info.tcpi_probes,
-            since_acknowledged: Duration::from_millis(
-                info.tcpi_last_ack_recv.min(info.tcpi_last_data_recv).into(),
-            ),
+            since_acknowledged: Duration::from_millis(ms_since_received.into()),
             since_sent: Duration::from_millis(info.tcpi_last_data_sent.into()),
         })
     }
@@ -53,24 +53,27 @@ impl TcpState {
 fn tcp_info(socket: &impl AsFd) -> io::Result<libc::tcp_info> {
     let mut length = libc::socklen_t::try_from(size_of::<libc::tcp_info>()).map_err(io::Error::other)?;
     let socket = socket.as_fd().as_raw_fd();
+
     #[expect(
         unsafe_code,
         reason = "no crate wraps TCP_INFO; the struct has only integers, and the kernel writes at most `length` bytes"
     )]
     let (result, info) = unsafe {
         let mut info: libc::tcp_info = std::mem::zeroed();
-        (
-            libc::getsockopt(
-                socket,
-                libc::IPPROTO_TCP,
-                libc::TCP_INFO,
-                (&raw mut info).cast(),
-                &raw mut length,
-            ),
-            info,
-        )
+        let result = libc::getsockopt(
+            socket,
+            libc::IPPROTO_TCP,
+            libc::TCP_INFO,
+            (&raw mut info).cast(),
+            &raw mut length,
+        );
+        (result, info)
     };
-    if result == -1 { Err(io::Error::last_os_error()) } else { Ok(info) }
+
+    if result == -1 {
+        return Err(io::Error::last_os_error());
+    }
+    Ok(info)
 }
 
 /// Caps the interval between retransmissions and between zero window probes. Linux before 6.15 rejects this option and
@@ -94,6 +97,7 @@ fn unacknowledged_bytes(socket: &impl AsFd) -> io::Result<u64> {
                   kernel writes one int through a pointer to one"
     )]
     let result = unsafe { libc::ioctl(socket.as_fd().as_raw_fd(), libc::TIOCOUTQ, &raw mut bytes) };
+
     if result == -1 {
         return Err(io::Error::last_os_error());
     }
@@ -126,6 +130,7 @@ mod tests {
         reader.read_to_end(&mut text).expect("read");
         assert_eq!(text.len(), written);
         drop(reader);
+
         // The reader has read our FIN; only its acknowledgement may still be in flight.
         sender.set_nonblocking(false).expect("blocking");
         assert_eq!(sender.read(&mut [0]).expect("the answering FIN"), 0);

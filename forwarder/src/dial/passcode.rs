@@ -45,10 +45,12 @@ pub async fn authorization(
 ) -> Result<Option<String>, PasscodeError> {
     let Some(file) = file else { return Ok(None) };
     let passcode = read(file).await?.trimmed();
-    Ok(Some(match login {
+
+    let header = match login {
         Some(login) => basic(login, &passcode),
         None => format!("Bearer {}", passcode.expose()),
-    }))
+    };
+    Ok(Some(header))
 }
 
 /// Encodes credentials for HTTP Basic authentication.
@@ -74,12 +76,12 @@ pub enum PasscodeError {
         cause: std::io::Error,
     },
     /// The file does not contain a passcode.
-    #[error("the passcode file {} {fault}: its first line must be the passcode", file.display())]
+    #[error("the passcode file {} {reason}: its first line must be the passcode", file.display())]
     Content {
         /// The path in the topology.
         file: PathBuf,
         /// The problem with the file.
-        fault: &'static str,
+        reason: &'static str,
     },
 }
 
@@ -87,27 +89,38 @@ pub enum PasscodeError {
 pub(crate) async fn read(file: &Path) -> Result<Passcode, PasscodeError> {
     let content =
         read_bounded(file).await.map_err(|cause| PasscodeError::Read { file: file.to_owned(), cause })?;
-    let fail = |fault| Err(PasscodeError::Content { file: file.to_owned(), fault });
+    parse_passcode(&content).map_err(|reason| PasscodeError::Content { file: file.to_owned(), reason })
+}
+
+/// Parses the content of a passcode file. `Err` says what is wrong with the file.
+fn parse_passcode(content: &[u8]) -> Result<Passcode, &'static str> {
     if content.len() > FILE_BYTES_MAX {
-        return fail("is larger than 4096 bytes");
+        return Err("is larger than 4096 bytes");
     }
-    if is_utf16(&content) {
-        return fail("is UTF-16, not UTF-8");
+    if is_utf16(content) {
+        return Err("is UTF-16, not UTF-8");
     }
-    let Ok(text) = String::from_utf8(content) else {
-        return fail("is not UTF-8");
+    let Ok(text) = str::from_utf8(content) else {
+        return Err("is not UTF-8");
     };
-    match text.lines().next().unwrap_or_default() {
-        line if trim(line).is_empty() => fail("has an empty first line"),
-        line if trim(line).contains(char::is_control) => fail("contains control characters"),
-        line => Ok(Passcode::new(line.trim_matches(char::is_control))),
+
+    let first_line = text.lines().next().unwrap_or_default();
+    let visible_text = trim(first_line);
+    if visible_text.is_empty() {
+        return Err("has an empty first line");
     }
+    if visible_text.contains(char::is_control) {
+        return Err("contains control characters");
+    }
+
+    Ok(Passcode::new(first_line.trim_matches(char::is_control)))
 }
 
 async fn read_bounded(file: &Path) -> std::io::Result<Vec<u8>> {
     let mut content = Vec::new();
-    let one_too_many = FILE_BYTES_MAX as u64 + 1;
-    File::open(file).await?.take(one_too_many).read_to_end(&mut content).await?;
+    // The extra byte shows that the file is too large.
+    let read_limit = FILE_BYTES_MAX as u64 + 1;
+    File::open(file).await?.take(read_limit).read_to_end(&mut content).await?;
     Ok(content)
 }
 
@@ -119,6 +132,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("eu.passcode");
         std::fs::write(&file, content).unwrap();
+
         match read(&file).await {
             Ok(passcode) => Ok(passcode.trimmed().expose().to_owned()),
             Err(error) => Err(error.to_string().replace(&file.display().to_string(), "FILE")),
@@ -134,8 +148,8 @@ mod tests {
 
     #[tokio::test]
     async fn the_error_for_an_invalid_file_names_the_file_and_the_remedy() {
-        let fix = ": its first line must be the passcode";
-        for (content, fault) in [
+        let remedy = ": its first line must be the passcode";
+        for (content, reason) in [
             (&b""[..], "has an empty first line"),
             (b"\nsecret\n", "has an empty first line"),
             (b"\xff\xfea\0", "is UTF-16, not UTF-8"),
@@ -143,7 +157,7 @@ mod tests {
             (b"a\0b\n", "contains control characters"),
             (&[b'a'; 5000], "is larger than 4096 bytes"),
         ] {
-            assert_eq!(passcode_of(content).await, Err(format!("the passcode file FILE {fault}{fix}")));
+            assert_eq!(passcode_of(content).await, Err(format!("the passcode file FILE {reason}{remedy}")));
         }
     }
 

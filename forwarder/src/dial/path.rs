@@ -27,7 +27,8 @@ const POLL_EVERY: Duration = Duration::from_secs(1);
 impl TcpState {
     pub(crate) fn has_vanished(&self) -> bool {
         // Zero window probes are far apart, and the response to the latest probe may still be in flight.
-        (self.waits_for_path() || self.unanswered_probes >= 2) && self.since_acknowledged >= VANISHED_AFTER
+        let is_ack_outstanding = self.waits_for_path() || self.unanswered_probes >= 2;
+        is_ack_outstanding && self.since_acknowledged >= VANISHED_AFTER
     }
 
     /// Whether data is waiting on the network, as opposed to a peer that is not reading.
@@ -35,10 +36,10 @@ impl TcpState {
         self.unacknowledged_bytes > 0 && self.is_window_open
     }
 
-    /// Whether some, but not all, of the bytes queued at `before` have been acknowledged. This excludes heartbeats.
-    pub(crate) fn is_leaving_since(&self, before: &Self) -> bool {
-        let arrived = self.acknowledged_bytes.saturating_sub(before.acknowledged_bytes);
-        (1..before.unacknowledged_bytes).contains(&arrived)
+    /// Whether some, but not all, of the bytes queued at `previous` have been acknowledged. This excludes heartbeats.
+    pub(crate) fn is_leaving_since(&self, previous: &Self) -> bool {
+        let delivered_bytes = self.acknowledged_bytes.saturating_sub(previous.acknowledged_bytes);
+        delivered_bytes > 0 && delivered_bytes < previous.unacknowledged_bytes
     }
 }
 
@@ -52,21 +53,27 @@ pub fn has_sent_within(socket: &TcpStream, time: Duration) -> bool {
 pub struct Progress(Option<Arc<dyn Fn() + Send + Sync>>);
 
 impl Progress {
-    pub(crate) fn new(note: impl Fn() + Send + Sync + 'static) -> Self {
-        Self(Some(Arc::new(note)))
+    pub(crate) fn new(callback: impl Fn() + Send + Sync + 'static) -> Self {
+        Self(Some(Arc::new(callback)))
     }
 
     pub(crate) fn note(&self) {
-        self.0.iter().for_each(|note| note());
+        if let Some(callback) = &self.0 {
+            callback();
+        }
     }
 }
 
 /// The result of one poll of a path.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Traffic {
+    /// Queued data is reaching the peer, and more is still queued.
     Leaving,
+    /// Data has arrived from the peer.
     Arriving,
+    /// No traffic was observed.
     Still,
+    /// The peer has stopped acknowledging.
     Vanished,
 }
 
@@ -101,15 +108,17 @@ impl PathWatch {
             return Traffic::Still;
         }
         self.poll_at = now + POLL_EVERY;
+
         // Without TCP state from the kernel, timeouts are never suspended.
         let Ok(state) = TcpState::of(&self.socket) else { return Traffic::Still };
-        let before = std::mem::replace(&mut self.state, state);
+        let previous = std::mem::replace(&mut self.state, state);
+
         if state.has_vanished() {
             Traffic::Vanished
-        } else if state.is_leaving_since(&before) {
+        } else if state.is_leaving_since(&previous) {
             self.progress.note();
             Traffic::Leaving
-        } else if state.received_bytes > before.received_bytes {
+        } else if state.received_bytes > previous.received_bytes {
             Traffic::Arriving
         } else {
             Traffic::Still
@@ -118,15 +127,18 @@ impl PathWatch {
 
     /// Waits for `work`. Returns `None` if there is no traffic for `limit`, or if the path is dead.
     pub(crate) async fn wait_for<T>(&mut self, limit: Duration, work: impl Future<Output = T>) -> Option<T> {
-        let (mut work, mut moved_at) = (pin!(work), Instant::now());
+        let mut work = pin!(work);
+        let mut last_traffic_at = Instant::now();
+
         loop {
-            if let Ok(done) = timeout_at(self.poll_at, &mut work).await {
-                return Some(done);
+            if let Ok(output) = timeout_at(self.poll_at, &mut work).await {
+                return Some(output);
             }
+
             let now = Instant::now();
             match self.poll(now) {
-                Traffic::Leaving | Traffic::Arriving => moved_at = now,
-                Traffic::Still if now - moved_at < limit => {}
+                Traffic::Leaving | Traffic::Arriving => last_traffic_at = now,
+                Traffic::Still if now - last_traffic_at < limit => {}
                 Traffic::Still | Traffic::Vanished => return None,
             }
         }
@@ -150,50 +162,55 @@ pub(crate) mod tests {
     pub(crate) fn narrow_pair() -> (TcpStream, std::net::TcpStream) {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         SockRef::from(&listener).set_recv_buffer_size(1).unwrap();
-        let near = std::net::TcpStream::connect(listener.local_addr().unwrap()).unwrap();
-        SockRef::from(&near).set_send_buffer_size(3 * QUEUED_BYTES).unwrap();
-        near.set_nodelay(true).unwrap();
-        near.set_nonblocking(true).unwrap();
-        let (far, _) = listener.accept().unwrap();
-        far.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
-        (TcpStream::from_std(near).unwrap(), far)
+
+        let local = std::net::TcpStream::connect(listener.local_addr().unwrap()).unwrap();
+        SockRef::from(&local).set_send_buffer_size(3 * QUEUED_BYTES).unwrap();
+        local.set_nodelay(true).unwrap();
+        local.set_nonblocking(true).unwrap();
+
+        let (remote, _) = listener.accept().unwrap();
+        remote.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
+        (TcpStream::from_std(local).unwrap(), remote)
     }
 
     /// Reads [`QUEUED_BYTES`] in 150 s.
-    pub(crate) async fn read_slowly(far: &mut std::net::TcpStream) {
+    pub(crate) async fn read_slowly(remote: &mut std::net::TcpStream) {
         for _ in 0..15 {
             tokio::time::sleep(Duration::from_secs(10)).await;
-            far.read_exact(&mut [0; QUEUED_BYTES / 15]).unwrap();
+            remote.read_exact(&mut [0; QUEUED_BYTES / 15]).unwrap();
         }
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_deadline_counts_only_while_no_bytes_leave() {
-        let ((mut near, mut far), limit) = (narrow_pair(), Duration::from_secs(30));
-        let mut path = PathWatch::new(&near, far.local_addr().unwrap()).unwrap();
-        near.write_all(&vec![0; QUEUED_BYTES]).await.unwrap();
+        let (mut local, mut remote) = narrow_pair();
+        let limit = Duration::from_secs(30);
+        let mut path = PathWatch::new(&local, remote.local_addr().unwrap()).unwrap();
+        local.write_all(&vec![0; QUEUED_BYTES]).await.unwrap();
+
         assert_eq!(path.wait_for(limit, std::future::pending::<()>()).await, None);
-        assert_eq!(path.wait_for(limit, read_slowly(&mut far)).await, Some(()));
+        assert_eq!(path.wait_for(limit, read_slowly(&mut remote)).await, Some(()));
     }
 
     #[test]
     fn a_peer_that_does_not_read_has_not_vanished_while_it_acknowledges_probes() {
-        let unread =
+        let window_closed =
             TcpState { unacknowledged_bytes: 9, since_acknowledged: VANISHED_AFTER, ..TcpState::default() };
-        assert!(!TcpState { unanswered_probes: 1, ..unread }.has_vanished());
-        assert!(TcpState { unanswered_probes: 2, ..unread }.has_vanished());
-        let sent = TcpState { is_window_open: true, ..unread };
-        assert!(sent.has_vanished());
-        assert!(!TcpState { since_acknowledged: VANISHED_AFTER / 2, ..sent }.has_vanished());
+        assert!(!TcpState { unanswered_probes: 1, ..window_closed }.has_vanished());
+        assert!(TcpState { unanswered_probes: 2, ..window_closed }.has_vanished());
+
+        let window_open = TcpState { is_window_open: true, ..window_closed };
+        assert!(window_open.has_vanished());
+        assert!(!TcpState { since_acknowledged: VANISHED_AFTER / 2, ..window_open }.has_vanished());
     }
 
     #[test]
     fn heartbeats_do_not_count_as_leaving_bytes() {
-        let beat = |acknowledged_bytes| TcpState {
+        let with_heartbeat_in_flight = |acknowledged_bytes| TcpState {
             acknowledged_bytes,
             unacknowledged_bytes: 1,
             ..TcpState::default()
         };
-        assert!(!beat(8).is_leaving_since(&beat(7)));
+        assert!(!with_heartbeat_in_flight(8).is_leaving_since(&with_heartbeat_in_flight(7)));
     }
 }

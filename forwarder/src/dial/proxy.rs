@@ -39,12 +39,12 @@ pub enum ProxyError {
         reason: String,
     },
     /// The second leg failed: the proxy did not connect to the target.
-    #[error("the connection from the proxy {proxy} to {far} failed: {reason}")]
+    #[error("the connection from the proxy {proxy} to {target} failed: {reason}")]
     FromProxy {
         /// The address of the proxy.
         proxy: String,
         /// The target endpoint.
-        far: Endpoint,
+        target: Endpoint,
         /// The cause and the remedy.
         reason: String,
     },
@@ -72,12 +72,12 @@ impl From<Unreachable> for Failed {
 
 impl From<io::Error> for Failed {
     fn from(error: io::Error) -> Self {
-        let what = match error.kind() {
+        let cause = match error.kind() {
             io::ErrorKind::UnexpectedEof => "it closed the connection without responding".to_owned(),
             _ => format!("connection lost: {error}"),
         };
         Self::ToProxy(format!(
-            "{what}; allow this host on the proxy, and check the scheme and port in the proxy URL"
+            "{cause}; allow this host on the proxy, and check the scheme and port in the proxy URL"
         ))
     }
 }
@@ -99,35 +99,39 @@ fn login_remedy(login: Option<&Login<'_>>) -> String {
     }
 }
 
-/// The remedy for a proxy that cannot reach `far`.
-fn far_remedy(far: &Endpoint) -> String {
-    format!("check that the next hop is running, and try nc -vz {} {} on the proxy host", far.host, far.port)
+/// The remedy for a proxy that cannot reach `target`.
+fn far_remedy(target: &Endpoint) -> String {
+    format!(
+        "check that the next hop is running, and try nc -vz {} {} on the proxy host",
+        target.host, target.port
+    )
 }
 
-/// Connects to `far` through `proxy`. `limit` is the timeout for connecting to the proxy.
+/// Connects to `target` through `proxy`. `limit` is the timeout for connecting to the proxy.
 pub(crate) async fn tunnel(
     proxy: &Proxy,
-    far: &Endpoint,
+    target: &Endpoint,
     limit: Duration,
 ) -> Result<(TcpStream, PathWatch), ProxyError> {
-    open(proxy, far, limit).await.map_err(|failed| match failed {
+    open(proxy, target, limit).await.map_err(|error| match error {
         Failed::ToProxy(reason) => ProxyError::ToProxy { proxy: proxy.to_string(), reason },
         Failed::FromProxy(reason) => {
-            ProxyError::FromProxy { proxy: proxy.to_string(), far: far.clone(), reason }
+            ProxyError::FromProxy { proxy: proxy.to_string(), target: target.clone(), reason }
         }
     })
 }
 
-async fn open(proxy: &Proxy, far: &Endpoint, limit: Duration) -> Result<(TcpStream, PathWatch), Failed> {
+async fn open(proxy: &Proxy, target: &Endpoint, limit: Duration) -> Result<(TcpStream, PathWatch), Failed> {
     let login = match &proxy.login {
-        Some(it) => {
-            let passcode = passcode::read(&it.passcode_file).await?.trimmed();
-            Some(Login { name: &it.login, passcode, file: &it.passcode_file })
+        Some(config) => {
+            let passcode = passcode::read(&config.passcode_file).await?.trimmed();
+            Some(Login { name: &config.login, passcode, file: &config.passcode_file })
         }
         None => None,
     };
+
     let (mut stream, path) = dial_watched(&proxy.endpoint, limit).await?;
-    handshake(&mut stream, proxy.kind, login.as_ref(), far).await?;
+    handshake(&mut stream, proxy.kind, login.as_ref(), target).await?;
     Ok((stream, path))
 }
 
@@ -136,28 +140,31 @@ async fn handshake(
     stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
     kind: ProxyKind,
     login: Option<&Login<'_>>,
-    far: &Endpoint,
+    target: &Endpoint,
 ) -> Result<(), Failed> {
-    let mut has_asked = false;
-    let steps = async {
+    let mut has_requested_tunnel = false;
+    let exchange = async {
         if kind == ProxyKind::Socks5 {
             socks::log_in(stream, login).await?;
         }
-        has_asked = true;
+
+        has_requested_tunnel = true;
         match kind {
-            ProxyKind::Http => connect::ask(stream, login, far).await,
-            ProxyKind::Socks5 => socks::ask(stream, far).await,
+            ProxyKind::Http => connect::ask(stream, login, target).await,
+            ProxyKind::Socks5 => socks::ask(stream, target).await,
         }
     };
-    timeout(TUNNEL_WITHIN, steps).await.unwrap_or_else(|_| {
-        let silent = format!("the proxy did not respond within {}", Rounded(TUNNEL_WITHIN));
-        Err(match has_asked {
-            true => {
-                Failed::FromProxy(format!("{silent}; {}; if that works, the proxy is hung", far_remedy(far)))
-            }
-            false => Failed::ToProxy(format!("{silent}; if it is an HTTP proxy, use http:// in its URL")),
-        })
-    })
+    if let Ok(result) = timeout(TUNNEL_WITHIN, exchange).await {
+        return result;
+    }
+
+    // Once the proxy has the request, it may itself be waiting for the target.
+    let cause = format!("the proxy did not respond within {}", Rounded(TUNNEL_WITHIN));
+    if has_requested_tunnel {
+        Err(Failed::FromProxy(format!("{cause}; {}; if that works, the proxy is hung", far_remedy(target))))
+    } else {
+        Err(Failed::ToProxy(format!("{cause}; if it is an HTTP proxy, use http:// in its URL")))
+    }
 }
 
 #[cfg(test)]

@@ -33,17 +33,21 @@ pub struct TlsEndpoint {
 impl TlsEndpoint {
     /// When the certificate chain from the last handshake expires.
     pub fn expiry(&self) -> Option<Wall> {
-        recorded_expiry(&self.endpoint).map(|(expiry, _)| expiry)
+        recorded_expiry(&self.endpoint).map(|record| record.expires_at)
     }
 
     /// Fetches the certificate again, unless a recent handshake showed that it is not about to expire.
     pub async fn refresh(&self, now: Wall) {
-        if recorded_expiry(&self.endpoint)
-            .is_none_or(|(expiry, at)| expiry < now + EXPIRY_WARNED || at.elapsed() >= REFRESH_AFTER)
-        {
-            // The link itself reports connection errors.
-            _ = timeout(REFRESH_TIMEOUT, self.handshake()).await;
+        if let Some(record) = recorded_expiry(&self.endpoint) {
+            let expires_soon = record.expires_at < now + EXPIRY_WARNED;
+            let is_stale = record.handshake_at.elapsed() >= REFRESH_AFTER;
+            if !expires_soon && !is_stale {
+                return;
+            }
         }
+
+        // The link itself reports connection errors.
+        _ = timeout(REFRESH_TIMEOUT, self.handshake()).await;
     }
 
     async fn handshake(&self) -> Option<()> {
@@ -52,9 +56,12 @@ impl TlsEndpoint {
             Some(proxy) => tunnel(proxy, &self.endpoint, CONNECT_TIMEOUT).await.ok()?,
             None => dial_watched(&self.endpoint, CONNECT_TIMEOUT).await.ok()?,
         };
+
         let mut session = files.begin_at(stream, &self.endpoint).await.ok()?;
         session.shutdown().await.ok()?;
+
         // Unread session tickets would turn the close into a reset, which the peer logs as an error.
-        tokio::io::copy(&mut session, &mut tokio::io::sink()).await.ok().map(drop)
+        tokio::io::copy(&mut session, &mut tokio::io::sink()).await.ok()?;
+        Some(())
     }
 }

@@ -50,7 +50,8 @@ pub(crate) fn format_reason(reason: &str) -> String {
 
 /// Returns the response body of `GET url` if the status is 2xx.
 pub async fn get(url: &Uri, limit: Duration, tls: &TlsOnce) -> Result<String, GetError> {
-    Page::open(url, &[], limit, tls).await?.text(ANSWER_BYTES_MAX, Duration::ZERO).await
+    let response = Page::open(url, &[], limit, tls).await?;
+    response.text(ANSWER_BYTES_MAX, Duration::ZERO).await
 }
 
 /// A streamed response body. Memory use is independent of its size.
@@ -75,17 +76,21 @@ impl Page {
         Self::open_if(|status| status.is_success(), url, headers, limit, tls).await
     }
 
-    /// Like [`Page::open`], but `has_page` decides whether a status is acceptable.
+    /// Like [`Page::open`], but `is_acceptable` decides whether a status is acceptable.
     pub async fn open_if(
-        has_page: fn(StatusCode) -> bool,
+        is_acceptable: fn(StatusCode) -> bool,
         url: &Uri,
         headers: &[(&'static str, String)],
         limit: Duration,
         tls: &TlsOnce,
     ) -> Result<Self, GetError> {
         let deadline = Instant::now() + limit;
-        let asked = timeout_at(deadline, ask(has_page, url, headers, limit, tls)).await;
-        let (connection, body) = asked.map_err(|_| GetError::Silent(Rounded(limit)))??;
+        let (connection, body) =
+            match timeout_at(deadline, ask(is_acceptable, url, headers, limit, tls)).await {
+                Ok(response) => response?,
+                Err(_) => return Err(GetError::Silent(Rounded(limit))),
+            };
+
         if body.size_hint().lower() > ANSWER_BYTES_MAX as u64 {
             return Err(GetError::TooLong(ANSWER_BYTES_MAX));
         }
@@ -97,36 +102,44 @@ impl Page {
         self.body.size_hint().exact()
     }
 
-    /// Reads the rest of the body, up to `bytes_max`. Each byte extends the timeout by `time_per_byte`.
-    pub async fn text(mut self, bytes_max: usize, time_per_byte: Duration) -> Result<String, GetError> {
+    /// Reads the rest of the body, up to `max_bytes`. Each byte extends the timeout by `time_per_byte`.
+    pub async fn text(mut self, max_bytes: usize, time_per_byte: Duration) -> Result<String, GetError> {
         let mut text = Vec::new();
-        while let Some(piece) = self.next().await? {
-            if text.len() + piece.len() > bytes_max {
-                return Err(GetError::TooLong(bytes_max));
+        while let Some(chunk) = self.next().await? {
+            if text.len() + chunk.len() > max_bytes {
+                return Err(GetError::TooLong(max_bytes));
             }
-            self.left += time_per_byte * u32::try_from(piece.len()).unwrap_or(u32::MAX);
-            text.extend_from_slice(&piece);
+            self.left += time_per_byte * u32::try_from(chunk.len()).unwrap_or(u32::MAX);
+            text.extend_from_slice(&chunk);
         }
+
         String::from_utf8(text).map_err(|_| GetError::NoText)
     }
 
     /// Returns the next chunk, or `None` at the end of the body.
     pub async fn next(&mut self) -> Result<Option<Bytes>, GetError> {
-        let frame = async { self.body.frame().await.transpose().map_err(HttpError::from) };
+        let read_frame = async { self.body.frame().await.transpose().map_err(HttpError::from) };
         let deadline = Instant::now() + self.left;
-        let frame = timeout_at(deadline, self.connection.drive(frame)).await;
+        let outcome = timeout_at(deadline, self.connection.drive(read_frame)).await;
         self.left = deadline - Instant::now();
-        let Some(frame) = frame.map_err(|_| GetError::Silent(Rounded(self.limit)))?? else { return Ok(None) };
-        let piece = frame.into_data().unwrap_or_default();
-        self.bytes += piece.len();
-        if self.bytes > ANSWER_BYTES_MAX { Err(GetError::TooLong(ANSWER_BYTES_MAX)) } else { Ok(Some(piece)) }
+
+        let Ok(result) = outcome else { return Err(GetError::Silent(Rounded(self.limit))) };
+        let Some(frame) = result? else { return Ok(None) };
+
+        let chunk = frame.into_data().unwrap_or_default();
+        self.bytes += chunk.len();
+        if self.bytes > ANSWER_BYTES_MAX {
+            return Err(GetError::TooLong(ANSWER_BYTES_MAX));
+        }
+        Ok(Some(chunk))
     }
 }
 
 /// The host and the port of `url`.
 pub fn endpoint(url: &Uri) -> Endpoint {
     let host = url.host().unwrap_or_default().trim_matches(['[', ']']).to_owned();
-    Endpoint { host, port: url.port_u16().unwrap_or(if is_tls(url) { 443 } else { 80 }) }
+    let default_port = if is_tls(url) { 443 } else { 80 };
+    Endpoint { host, port: url.port_u16().unwrap_or(default_port) }
 }
 
 fn is_tls(url: &Uri) -> bool {
@@ -134,46 +147,55 @@ fn is_tls(url: &Uri) -> bool {
 }
 
 async fn ask(
-    has_page: fn(StatusCode) -> bool,
+    is_acceptable: fn(StatusCode) -> bool,
     url: &Uri,
     headers: &[(&'static str, String)],
     limit: Duration,
     tls: &TlsOnce,
 ) -> Result<(HttpConnection, Incoming), GetError> {
-    let (mut connection, _) =
-        HttpConnection::open(&endpoint(url), None, is_tls(url).then_some(tls), limit).await?;
+    let tls = if is_tls(url) { Some(tls) } else { None };
+    let (mut connection, _) = HttpConnection::open(&endpoint(url), None, tls, limit).await?;
+
     let mut request = Request::new(Bytes::new());
     *request.uri_mut() = url.path_and_query().cloned().map(Uri::from).unwrap_or_default();
     for (name, value) in headers {
-        request.headers_mut().insert(*name, value.parse().map_err(|_| GetError::Header(name))?);
+        let value = value.parse().map_err(|_| GetError::Header(name))?;
+        request.headers_mut().insert(*name, value);
     }
+
     let response = connection.send(request).await?;
     if response.status().is_redirection()
-        && let Some(place) = response.headers().get(header::LOCATION)
+        && let Some(location) = response.headers().get(header::LOCATION)
     {
         // The query string of a login page may contain a token.
-        let place = place.as_bytes().split(|byte| *byte == b'?').next().unwrap_or_default();
-        return Err(GetError::Moved(Visible(place).to_string()));
+        let location = location.as_bytes().split(|byte| *byte == b'?').next().unwrap_or_default();
+        return Err(GetError::Moved(Visible(location).to_string()));
     }
-    if !has_page(response.status()) {
+    if !is_acceptable(response.status()) {
         return Err(GetError::Status(response.status(), reason(&mut connection, response).await));
     }
+
     Ok((connection, response.into_body()))
 }
 
 /// The first line of a plain text 400 response. It explains the error, such as a probe for an unknown module.
 async fn reason(connection: &mut HttpConnection, mut response: Response<Incoming>) -> String {
-    const SHOWN_BYTES: usize = 100;
-    let kind = response.headers().get(header::CONTENT_TYPE);
-    if response.status() != StatusCode::BAD_REQUEST
-        || !kind.is_some_and(|it| it.as_bytes().starts_with(b"text/plain"))
-    {
+    const MAX_REASON_BYTES: usize = 100;
+
+    let content_type = response.headers().get(header::CONTENT_TYPE);
+    let is_plain_text = content_type.is_some_and(|value| value.as_bytes().starts_with(b"text/plain"));
+    if response.status() != StatusCode::BAD_REQUEST || !is_plain_text {
         return String::new();
     }
-    let frame = connection.drive(async { Ok(response.frame().await.transpose()?) }).await;
-    let text = frame.ok().flatten().and_then(|frame| frame.into_data().ok()).unwrap_or_default();
+
+    let read_frame = async { Ok(response.frame().await.transpose()?) };
+    let text = match connection.drive(read_frame).await {
+        Ok(Some(frame)) => frame.into_data().unwrap_or_default(),
+        Ok(None) | Err(_) => Bytes::new(),
+    };
+
     let line = text.split(|byte| *byte == b'\n').next().unwrap_or_default().trim_ascii();
-    Visible(&line[..line.len().min(SHOWN_BYTES)]).to_string()
+    Visible(&line[..line.len().min(MAX_REASON_BYTES)]).to_string()
 }
 
 #[cfg(test)]
@@ -190,14 +212,16 @@ mod tests {
         let server = async {
             let (mut client, _) = listener.accept().await.unwrap();
             client.read_buf(&mut Vec::new()).await.unwrap();
-            let answer = "HTTP/1.1 301 Moved Permanently\r\nLocation: https://new.example/?token=x\r\nContent-Length: 0\r\n\r\n";
-            client.write_all(answer.as_bytes()).await.unwrap();
+            let response = "HTTP/1.1 301 Moved Permanently\r\nLocation: https://new.example/?token=x\r\nContent-Length: 0\r\n\r\n";
+            client.write_all(response.as_bytes()).await.unwrap();
             client
         };
+
         let tls = TlsOnce::default();
-        let (answer, _client) = tokio::join!(get(&url, Duration::from_secs(60), &tls), server);
+        let (response, _client) = tokio::join!(get(&url, Duration::from_secs(60), &tls), server);
+
         assert_eq!(
-            answer.unwrap_err().to_string(),
+            response.unwrap_err().to_string(),
             "redirected to \"https://new.example/\"; use that address"
         );
     }
@@ -213,13 +237,17 @@ mod tests {
             client.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 1\r\n\r\n").await.unwrap();
             client
         };
-        let (limit, tls) = (Duration::from_secs(60), TlsOnce::default());
+
+        let limit = Duration::from_secs(60);
+        let tls = TlsOnce::default();
         let (page, mut client) = tokio::join!(Page::open(&url, &[], limit, &tls), server);
         let mut page = page.unwrap();
+
         tokio::time::pause();
         tokio::time::advance(2 * limit).await;
         tokio::time::resume();
-        let (piece, _) = tokio::join!(page.next(), client.write_all(b"a"));
-        assert_eq!(piece.unwrap().unwrap(), "a");
+
+        let (chunk, _) = tokio::join!(page.next(), client.write_all(b"a"));
+        assert_eq!(chunk.unwrap().unwrap(), "a");
     }
 }

@@ -20,12 +20,13 @@ impl Authorities {
     pub async fn read(file: &Path) -> Result<Self, FileError> {
         let pem = PemFile::new("CA", file);
         let mut roots = RootCertStore::empty();
-        for (place, certificate) in pem.certificates().await?.into_iter().enumerate() {
-            let taken = roots.add(certificate);
-            taken.map_err(|fault| {
-                pem.error(format!("contains an invalid certificate at position {}: {fault}", place + 1))
-            })?;
+        for (index, certificate) in pem.certificates().await?.into_iter().enumerate() {
+            if let Err(error) = roots.add(certificate) {
+                let reason = format!("contains an invalid certificate at position {}: {error}", index + 1);
+                return Err(pem.error(reason));
+            }
         }
+
         Ok(Self { file: Some(file.to_owned()), roots: Arc::new(roots) })
     }
 
@@ -33,13 +34,14 @@ impl Authorities {
     /// milliseconds, and is repeated on each connect to pick up changes.
     pub(super) fn of_the_system() -> Result<Self, FileError> {
         let mut roots = RootCertStore::empty();
-        let found = rustls_native_certs::load_native_certs();
-        let (taken, _broken) = roots.add_parsable_certificates(found.certs);
-        if taken == 0 {
-            let folder = PathBuf::from("/etc/ssl/certs");
-            return Err(PemFile::new("system CA", &folder)
+        let trust_store = rustls_native_certs::load_native_certs();
+        let (valid_count, _invalid_count) = roots.add_parsable_certificates(trust_store.certs);
+        if valid_count == 0 {
+            let directory = PathBuf::from("/etc/ssl/certs");
+            return Err(PemFile::new("system CA", &directory)
                 .error("contains no CA: install the ca-certificates package, or set `ca` to a CA file"));
         }
+
         Ok(Self { file: None, roots: Arc::new(roots) })
     }
 

@@ -30,52 +30,63 @@ pub struct Certificate {
 impl Certificate {
     /// Parses a certificate. Returns `None` if `der` is not one.
     pub fn parse(der: &[u8]) -> Option<Self> {
-        let (_, parsed) = X509Certificate::from_der(der).ok()?;
-        let alternatives = parsed.subject_alternative_name().ok().flatten();
-        let alternatives = alternatives.map(|found| found.value.general_names.as_slice()).unwrap_or_default();
+        let (_, x509) = X509Certificate::from_der(der).ok()?;
+        let alt_names = match x509.subject_alternative_name() {
+            Ok(Some(extension)) => extension.value.general_names.as_slice(),
+            Ok(None) | Err(_) => &[],
+        };
+
         let mut dns_names = Vec::new();
         let mut addresses = Vec::new();
-        for name in alternatives {
+        for name in alt_names {
             match name {
                 GeneralName::DNSName(name) => dns_names.push((*name).to_owned()),
                 GeneralName::IPAddress(bytes) => addresses.extend(address(bytes)),
                 _ => {}
             }
         }
+
         Some(Self {
             dns_names,
             addresses,
-            common_name: common_name(parsed.subject()),
-            subject: printable(&parsed.subject().to_string()),
-            issuer: printable(&parsed.issuer().to_string()),
-            not_before_seconds: parsed.validity().not_before.timestamp(),
-            not_after_seconds: parsed.validity().not_after.timestamp(),
-            is_ca: parsed.is_ca(),
+            common_name: common_name(x509.subject()),
+            subject: printable(&x509.subject().to_string()),
+            issuer: printable(&x509.issuer().to_string()),
+            not_before_seconds: x509.validity().not_before.timestamp(),
+            not_after_seconds: x509.validity().not_after.timestamp(),
+            is_ca: x509.is_ca(),
         })
     }
 
     /// Every name that identifies its owner: DNS names, addresses, and the common name.
     pub fn names(&self) -> Vec<String> {
-        let addresses = self.addresses.iter().map(IpAddr::to_string);
-        let mut names: Vec<_> = self.dns_names.iter().cloned().chain(addresses).collect();
-        names.extend(self.common_name.iter().filter(|name| !self.dns_names.contains(name)).cloned());
+        let mut names = self.dns_names.clone();
+        names.extend(self.addresses.iter().map(IpAddr::to_string));
+
+        if let Some(common_name) = &self.common_name
+            && !self.dns_names.contains(common_name)
+        {
+            names.push(common_name.clone());
+        }
         names
     }
 
     /// Whether it names any host or address.
     pub fn names_a_host(&self) -> bool {
-        !(self.dns_names.is_empty() && self.addresses.is_empty())
+        !self.dns_names.is_empty() || !self.addresses.is_empty()
     }
 
     /// The hosts and addresses that it is valid for, formatted for a message.
     pub fn hosts(&self) -> String {
-        const SHOWN: usize = 8;
-        let addresses = self.addresses.iter().map(IpAddr::to_string);
-        let mut hosts: Vec<_> = self.dns_names.iter().map(|name| printable(name)).chain(addresses).collect();
-        let more = hosts.len().saturating_sub(SHOWN);
-        hosts.truncate(SHOWN);
-        let hosts = hosts.join(", ");
-        if more > 0 { format!("{hosts} and {more} more") } else { hosts }
+        const MAX_LISTED_HOSTS: usize = 8;
+
+        let mut hosts: Vec<_> = self.dns_names.iter().map(|name| printable(name)).collect();
+        hosts.extend(self.addresses.iter().map(IpAddr::to_string));
+
+        let omitted_count = hosts.len().saturating_sub(MAX_LISTED_HOSTS);
+        hosts.truncate(MAX_LISTED_HOSTS);
+        let list = hosts.join(", ");
+        if omitted_count > 0 { format!("{list} and {omitted_count} more") } else { list }
     }
 
     /// Why the certificate is not valid at `now_seconds`. `None` if it is.
@@ -83,13 +94,14 @@ impl Certificate {
         if now_seconds > self.not_after_seconds {
             return Some(format!("has expired: it was valid until {}", date(self.not_after_seconds)));
         }
-        (now_seconds < self.not_before_seconds).then(|| {
-            format!(
+        if now_seconds < self.not_before_seconds {
+            return Some(format!(
                 "is not valid yet: it becomes valid at {} (check this host's clock, which shows {})",
                 date(self.not_before_seconds),
                 date(now_seconds)
-            )
-        })
+            ));
+        }
+        None
     }
 }
 
@@ -104,26 +116,25 @@ fn address(bytes: &[u8]) -> Option<IpAddr> {
 fn common_name(subject: &X509Name<'_>) -> Option<String> {
     let mut names = subject.iter_common_name();
     match (names.next(), names.next()) {
-        (Some(only), None) => only.as_str().ok().map(str::to_owned),
+        (Some(name), None) => name.as_str().ok().map(str::to_owned),
         _ => None,
     }
 }
 
 /// Sanitizes and truncates text from a peer for a single log line.
 fn printable(text: &str) -> String {
-    const CHARS_MAX: usize = 200;
-    text.chars().take(CHARS_MAX).map(|char| if char.is_control() { '?' } else { char }).collect()
+    const MAX_CHARS: usize = 200;
+    text.chars().take(MAX_CHARS).map(|char| if char.is_control() { '?' } else { char }).collect()
 }
 
 /// Formats a Unix timestamp in seconds as a date.
 pub(super) fn date(seconds: i64) -> String {
-    match u64::try_from(seconds) {
-        Ok(seconds) => {
-            let at = UNIX_EPOCH + Duration::from_secs(seconds.min(LAST_DATE_SECONDS));
-            humantime::format_rfc3339_seconds(at).to_string()
-        }
-        Err(_) => "a time before 1970".to_owned(),
-    }
+    let Ok(seconds) = u64::try_from(seconds) else {
+        return "a time before 1970".to_owned();
+    };
+
+    let time = UNIX_EPOCH + Duration::from_secs(seconds.min(LAST_DATE_SECONDS));
+    humantime::format_rfc3339_seconds(time).to_string()
 }
 
 /// The end of the year 9999. No certificate can name a later time.
@@ -142,17 +153,21 @@ mod tests {
     fn a_certificate_has_names_and_a_validity_period() {
         let certificate =
             issued(Leaf { days: (2020, 2021), ..Leaf::named(&["a.test", "*.b.test", "10.0.0.1", "::1"]) });
+
         assert_eq!(certificate.dns_names, ["a.test", "*.b.test"]);
         assert_eq!(certificate.hosts(), "a.test, *.b.test, 10.0.0.1, ::1");
         assert_eq!(certificate.common_name.as_deref(), Some("leaf"));
-        assert_eq!((certificate.subject.as_str(), certificate.issuer.as_str()), ("CN=leaf", "CN=ca"));
+        assert_eq!(certificate.subject, "CN=leaf");
+        assert_eq!(certificate.issuer, "CN=ca");
         assert_eq!(certificate.names(), ["a.test", "*.b.test", "10.0.0.1", "::1", "leaf"]);
         assert!(!certificate.is_ca);
+
         assert_eq!(date(certificate.not_before_seconds), "2020-01-01T00:00:00Z");
         let end = certificate.not_after_seconds;
         assert_eq!(certificate.time_fault(end), None);
         let expired = "has expired: it was valid until 2021-01-01T00:00:00Z";
         assert_eq!(certificate.time_fault(end + 1).as_deref(), Some(expired));
+
         let early = certificate.time_fault(certificate.not_before_seconds - 1).unwrap();
         assert!(early.starts_with("is not valid yet: it becomes valid at 2020-01-01T00:00:00Z"), "{early}");
         assert!(early.contains("which shows 2019-12-31T23:59:59Z"), "{early}");

@@ -14,17 +14,24 @@ use crate::clock::Wall;
 /// Each intermediate certificate may cost one verification.
 const INTERMEDIATES_MAX: usize = 8;
 
-/// The expiry and the handshake time, keyed by address. Bounded, because a process connects only to addresses in its
-/// topology.
-static EXPIRIES: Mutex<BTreeMap<String, (Wall, Instant)>> = Mutex::new(BTreeMap::new());
+/// The latest record per address. Bounded, because a process connects only to addresses in its topology.
+static EXPIRIES: Mutex<BTreeMap<String, CertificateExpiryRecord>> = Mutex::new(BTreeMap::new());
 
-/// The expiry from the last handshake with `endpoint`, and the time of that handshake.
-pub(crate) fn recorded_expiry(endpoint: &Endpoint) -> Option<(Wall, Instant)> {
+/// The expiry of the certificate chain that a peer presented in one handshake.
+#[derive(Clone, Copy)]
+pub(crate) struct CertificateExpiryRecord {
+    pub(crate) expires_at: Wall,
+    pub(crate) handshake_at: Instant,
+}
+
+/// The expiry from the last handshake with `endpoint`.
+pub(crate) fn recorded_expiry(endpoint: &Endpoint) -> Option<CertificateExpiryRecord> {
     EXPIRIES.lock().get(&endpoint.to_string()).copied()
 }
 
-pub(super) fn record(endpoint: &Endpoint, expiry: Wall) {
-    EXPIRIES.lock().insert(endpoint.to_string(), (expiry, Instant::now()));
+pub(super) fn record(endpoint: &Endpoint, expires_at: Wall) {
+    let record = CertificateExpiryRecord { expires_at, handshake_at: Instant::now() };
+    EXPIRIES.lock().insert(endpoint.to_string(), record);
 }
 
 /// The latest time at which the chain `is_valid`, or the leaf's expiry if it is never valid. Servers often send
@@ -34,14 +41,24 @@ pub(super) fn of_chain(
     intermediates: &[CertificateDer<'_>],
     is_valid: impl Fn(UnixTime) -> bool,
 ) -> Option<Wall> {
-    let expiry = |der: &CertificateDer<'_>| u64::try_from(Certificate::parse(der)?.not_after_seconds).ok();
-    let of_leaf = expiry(leaf)?;
-    let earlier =
-        intermediates.iter().take(INTERMEDIATES_MAX).filter_map(expiry).filter(|seconds| *seconds < of_leaf);
-    let valid = earlier
-        .chain([of_leaf])
-        .filter(|seconds| is_valid(UnixTime::since_unix_epoch(Duration::from_secs(*seconds))));
-    Some(Wall::EPOCH + Duration::from_secs(valid.max().unwrap_or(of_leaf)))
+    let leaf_expiry = expiry_since_epoch(leaf)?;
+
+    // The chain expires with its leaf, or with an intermediate that expires earlier.
+    let candidates = intermediates
+        .iter()
+        .take(INTERMEDIATES_MAX)
+        .filter_map(expiry_since_epoch)
+        .filter(|&expiry| expiry < leaf_expiry)
+        .chain([leaf_expiry]);
+
+    let valid_until = candidates.filter(|&expiry| is_valid(UnixTime::since_unix_epoch(expiry))).max();
+    Some(Wall::EPOCH + valid_until.unwrap_or(leaf_expiry))
+}
+
+fn expiry_since_epoch(der: &CertificateDer<'_>) -> Option<Duration> {
+    let certificate = Certificate::parse(der)?;
+    let seconds = u64::try_from(certificate.not_after_seconds).ok()?;
+    Some(Duration::from_secs(seconds))
 }
 
 #[cfg(test)]
@@ -56,8 +73,10 @@ mod tests {
             params.not_after = end_of(year);
             params.self_signed(&rcgen::KeyPair::generate().unwrap()).unwrap().der().clone()
         });
+
         for (valid_until, expected) in [(2020, 2020), (2030, 2030), (2040, 2040), (1980, 2040)] {
-            let is_valid = |at: UnixTime| at.as_secs().cast_signed() <= end_of(valid_until).unix_timestamp();
+            let is_valid =
+                |time: UnixTime| time.as_secs().cast_signed() <= end_of(valid_until).unix_timestamp();
             assert_eq!(
                 of_chain(&leaf, &intermediates, is_valid),
                 Some(Wall(end_of(expected).unix_timestamp() * 1000))

@@ -7,29 +7,32 @@ use rustls::{AlertDescription, Error};
 use super::presenter::Presenter;
 
 /// Explains a handshake failure that was not caused by the peer's certificate.
-pub(super) fn handshake(error: &io::Error, presenter: &Presenter) -> String {
-    let ended = |text| with_suspicion(text, presenter.suspicion());
+pub(super) fn handshake(error: &io::Error, client_cert: &Presenter) -> String {
+    let with_hint = |text| with_suspicion(text, client_cert.suspicion());
+
     match rustls_error(error) {
         Some(Error::AlertReceived(alert)) => {
-            ended(format!("the peer aborted the TLS handshake: {}", alert_text(*alert)))
+            with_hint(format!("the peer aborted the TLS handshake: {}", alert_text(*alert)))
         }
         Some(Error::InvalidMessage(_)) => {
             "the peer does not speak TLS: use its TLS port, or a scheme without TLS".to_owned()
         }
-        Some(Error::PeerIncompatible(fault)) => {
-            format!("no common TLS version or cipher: this side supports TLS 1.2 and 1.3 ({fault:?})")
+        Some(Error::PeerIncompatible(reason)) => {
+            format!("no common TLS version or cipher: this side supports TLS 1.2 and 1.3 ({reason:?})")
         }
         Some(other) => format!("the TLS handshake failed: {other}"),
-        None if error.kind() == io::ErrorKind::UnexpectedEof => ended(
+        None if error.kind() == io::ErrorKind::UnexpectedEof => with_hint(
             "the peer closed the connection during the TLS handshake (is this the TLS port?)".to_owned(),
         ),
-        None => ended(format!("the TLS handshake failed: {error}")),
+        None => with_hint(format!("the TLS handshake failed: {error}")),
     }
 }
 
-/// Explains why an established session broke. `fresh` means that nothing was read from the peer yet.
-pub(super) fn session(error: io::Error, presenter: &Presenter, fresh: bool) -> io::Error {
-    let suspicion = presenter.suspicion().filter(|_| fresh);
+/// Explains why an established session broke. `is_fresh` means that nothing was read from the peer yet.
+pub(super) fn session(error: io::Error, client_cert: &Presenter, is_fresh: bool) -> io::Error {
+    // A peer that has sent data has accepted the client certificate.
+    let hint = if is_fresh { client_cert.suspicion() } else { None };
+
     let text = match rustls_error(&error) {
         Some(Error::AlertReceived(alert)) => {
             format!("the peer aborted the TLS session: {}", alert_text(*alert))
@@ -38,14 +41,17 @@ pub(super) fn session(error: io::Error, presenter: &Presenter, fresh: bool) -> i
         None if error.kind() == io::ErrorKind::UnexpectedEof => {
             "the peer closed the connection without a TLS shutdown".to_owned()
         }
-        None if suspicion.is_none() => return error,
+        None if hint.is_none() => return error,
         None => error.to_string(),
     };
-    io::Error::new(error.kind(), with_suspicion(text, suspicion))
+    io::Error::new(error.kind(), with_suspicion(text, hint))
 }
 
-fn with_suspicion(text: String, suspicion: Option<String>) -> String {
-    suspicion.map(|suspicion| format!("{text}; {suspicion}")).unwrap_or(text)
+fn with_suspicion(text: String, hint: Option<String>) -> String {
+    match hint {
+        Some(hint) => format!("{text}; {hint}"),
+        None => text,
+    }
 }
 
 fn rustls_error(error: &io::Error) -> Option<&Error> {

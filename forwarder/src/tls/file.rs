@@ -13,31 +13,31 @@ const FILE_BYTES_MAX: usize = 1024 * 1024;
 
 /// Why a file cannot be used. The file is reread the next time it is needed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("the {what} file {} {fault}", file.display())]
+#[error("the {kind} file {} {reason}", file.display())]
 pub struct FileError {
     /// The expected kind of content.
-    pub what: &'static str,
+    pub kind: &'static str,
     /// The path in the topology.
     pub file: PathBuf,
     /// The problem and its remedy.
-    pub fault: String,
+    pub reason: String,
 }
 
 /// A file, and its expected kind of content.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct PemFile<'a> {
-    what: &'static str,
+    kind: &'static str,
     file: &'a Path,
 }
 
 impl<'a> PemFile<'a> {
-    /// `what` is `CA`, `certificate` or `key`.
-    pub(super) fn new(what: &'static str, file: &'a Path) -> Self {
-        Self { what, file }
+    /// `kind` is `CA`, `certificate` or `key`.
+    pub(super) fn new(kind: &'static str, file: &'a Path) -> Self {
+        Self { kind, file }
     }
 
-    pub(super) fn error(self, fault: impl Into<String>) -> FileError {
-        FileError { what: self.what, file: self.file.to_owned(), fault: fault.into() }
+    pub(super) fn error(self, reason: impl Into<String>) -> FileError {
+        FileError { kind: self.kind, file: self.file.to_owned(), reason: reason.into() }
     }
 
     /// Reads all certificates in the file. Fails if there is none.
@@ -45,7 +45,8 @@ impl<'a> PemFile<'a> {
         let content = self.read().await?;
         let certificates: Vec<_> = CertificateDer::pem_slice_iter(&content)
             .collect::<Result<_, _>>()
-            .map_err(|fault| self.not_pem(&fault))?;
+            .map_err(|error| self.not_pem(&error))?;
+
         if certificates.is_empty() {
             return Err(self.error(
                 "contains no PEM certificate: expected the line -----BEGIN CERTIFICATE----- (openssl x509 \
@@ -63,38 +64,43 @@ impl<'a> PemFile<'a> {
                 "is encrypted, which is not supported: remove the passphrase with openssl pkey -in FILE -out NEW",
             ));
         }
+
         match PrivateKeyDer::from_pem_slice(&content) {
             Ok(key) => Ok(key),
             Err(pem::Error::NoItemsFound) => {
                 Err(self.error("contains no PEM private key: expected the line -----BEGIN PRIVATE KEY-----"))
             }
-            Err(fault) => Err(self.not_pem(&fault)),
+            Err(error) => Err(self.not_pem(&error)),
         }
     }
 
     async fn read(self) -> Result<Vec<u8>, FileError> {
         let mut content = Vec::new();
-        let one_too_many = FILE_BYTES_MAX as u64 + 1;
+        // The extra byte shows that the file is too large.
+        let read_limit = FILE_BYTES_MAX as u64 + 1;
         let read = async {
             let file = File::open(self.file).await?;
-            file.take(one_too_many).read_to_end(&mut content).await
+            file.take(read_limit).read_to_end(&mut content).await
         };
-        match read.await {
-            Err(cause) => Err(self.error(format!("cannot be read: {cause}"))),
-            Ok(_) if content.len() > FILE_BYTES_MAX => {
-                Err(self.error("is larger than 1 MiB: it should contain only PEM certificates or keys"))
-            }
-            Ok(_) if is_utf16(&content) => Err(self.error(format!("is UTF-16: {SAVE_AS_UTF8}"))),
-            // A byte order mark would hide the following -----BEGIN, even in the middle of a bundle.
-            Ok(_) => {
-                Ok(content.split_inclusive(|byte| *byte == b'\n').flat_map(without_mark).copied().collect())
-            }
+        if let Err(cause) = read.await {
+            return Err(self.error(format!("cannot be read: {cause}")));
         }
+
+        if content.len() > FILE_BYTES_MAX {
+            return Err(self.error("is larger than 1 MiB: it should contain only PEM certificates or keys"));
+        }
+        if is_utf16(&content) {
+            return Err(self.error(format!("is UTF-16: {SAVE_AS_UTF8}")));
+        }
+
+        // A byte order mark would hide the following -----BEGIN, even in the middle of a bundle.
+        let lines = content.split_inclusive(|byte| *byte == b'\n');
+        Ok(lines.flat_map(without_mark).copied().collect())
     }
 
     /// Describes a PEM error. The parser's own message is not used, because it could quote a private key.
-    fn not_pem(self, fault: &pem::Error) -> FileError {
-        self.error(match fault {
+    fn not_pem(self, error: &pem::Error) -> FileError {
+        self.error(match error {
             pem::Error::MissingSectionEnd { .. } => {
                 "is truncated: a -----BEGIN has no -----END (is it still being written?)"
             }

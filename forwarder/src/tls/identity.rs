@@ -25,19 +25,22 @@ impl Identity {
     /// Reads both files. Fails if the key does not belong to the certificate. The caller checks
     /// whether the certificate has expired.
     pub async fn read(files: &TlsIdentity) -> Result<Self, FileError> {
-        let cert = PemFile::new("certificate", &files.cert);
-        let key = PemFile::new("key", &files.key);
-        let chain = cert.certificates().await?;
-        let certificate = parsed(&chain, cert)?;
-        let der = key.key().await?;
-        let signing = provider().key_provider.load_private_key(der).map_err(|_| {
-            key.error("contains an unsupported key: use RSA, ECDSA (P-256, P-384) or Ed25519")
+        let cert_file = PemFile::new("certificate", &files.cert);
+        let chain = cert_file.certificates().await?;
+        let certificate = parsed(&chain, cert_file)?;
+
+        let key_file = PemFile::new("key", &files.key);
+        let der = key_file.key().await?;
+        let signing_key = provider().key_provider.load_private_key(der).map_err(|_| {
+            key_file.error("contains an unsupported key: use RSA, ECDSA (P-256, P-384) or Ed25519")
         })?;
-        let pair = CertifiedKey::new(chain, signing);
+
+        let pair = CertifiedKey::new(chain, signing_key);
         match pair.keys_match() {
             Ok(()) | Err(Error::InconsistentKeys(InconsistentKeys::Unknown)) => {}
-            Err(_) => return Err(key.error(misfit(&pair, &files.cert))),
+            Err(_) => return Err(key_file.error(misfit(&pair, &files.cert))),
         }
+
         Ok(Self { cert: files.cert.clone(), certificate: Arc::new(certificate), key: Arc::new(pair) })
     }
 
@@ -58,30 +61,31 @@ impl Identity {
 }
 
 /// Parses the whole chain, and returns the leaf. Fails if any certificate is invalid.
-fn parsed(chain: &[CertificateDer<'_>], cert: PemFile<'_>) -> Result<Certificate, FileError> {
+fn parsed(chain: &[CertificateDer<'_>], cert_file: PemFile<'_>) -> Result<Certificate, FileError> {
     let mut leaf = None;
-    for (place, der) in chain.iter().enumerate() {
+    for (index, der) in chain.iter().enumerate() {
         let Some(certificate) = Certificate::parse(der) else {
-            return Err(cert.error(format!("contains an invalid certificate at position {}", place + 1)));
+            return Err(cert_file.error(format!("contains an invalid certificate at position {}", index + 1)));
         };
         leaf.get_or_insert(certificate);
     }
-    leaf.ok_or_else(|| cert.error("contains no certificate"))
+    leaf.ok_or_else(|| cert_file.error("contains no certificate"))
 }
 
 /// Explains why a key does not match its certificate.
-fn misfit(pair: &CertifiedKey, cert: &Path) -> String {
-    let fits = |der: &CertificateDer<'static>| {
+fn misfit(pair: &CertifiedKey, cert_file: &Path) -> String {
+    let matches_key = |der: &CertificateDer<'static>| {
         CertifiedKey::new(vec![der.clone()], Arc::clone(&pair.key)).keys_match().is_ok()
     };
-    let cert = cert.display();
-    match pair.cert.iter().position(fits) {
-        Some(place) => {
+
+    let cert_file = cert_file.display();
+    match pair.cert.iter().position(matches_key) {
+        Some(index) => {
             format!(
-                "belongs to certificate number {} in {cert}: put that one first, and its CAs after it",
-                place + 1
+                "belongs to certificate number {} in {cert_file}: put that one first, and its CAs after it",
+                index + 1
             )
         }
-        None => format!("does not match the certificate in {cert}: replace both"),
+        None => format!("does not match the certificate in {cert_file}: replace both"),
     }
 }

@@ -27,7 +27,8 @@ impl Presenter {
         if !self.asked.load(Ordering::Relaxed) {
             return None;
         }
-        Some(match &self.identity {
+
+        let hint = match &self.identity {
             None => "it requested a client certificate, but the link has none: set tls.cert and tls.key"
                 .to_owned(),
             Some(identity) => format!(
@@ -35,7 +36,8 @@ impl Presenter {
                 identity.file().display(),
                 identity.certificate().subject
             ),
-        })
+        };
+        Some(hint)
     }
 }
 

@@ -42,10 +42,13 @@ impl AsyncRead for TlsStream {
         cx: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let before = buf.filled().len();
+        let initial_length = buf.filled().len();
         let result = ready!(Pin::new(&mut self.inner).poll_read(cx, buf));
         let result = self.explained(result);
-        self.fresh &= buf.filled().len() == before;
+
+        if buf.filled().len() != initial_length {
+            self.fresh = false;
+        }
         Poll::Ready(result)
     }
 }

@@ -45,8 +45,11 @@ impl Leaf {
         let mut params = CertificateParams::new(self.names.clone()).unwrap();
         params.distinguished_name = rcgen::DistinguishedName::new();
         params.distinguished_name.push(DnType::CommonName, self.common_name.clone());
-        params.not_before = date_time_ymd(self.days.0, 1, 1);
-        params.not_after = date_time_ymd(self.days.1, 1, 1);
+
+        let (start_year, end_year) = self.days;
+        params.not_before = date_time_ymd(start_year, 1, 1);
+        params.not_after = date_time_ymd(end_year, 1, 1);
+
         if self.is_ca {
             params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
             params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::DigitalSignature];
@@ -72,7 +75,8 @@ impl Leaf {
 impl Authority {
     pub(crate) fn new(common_name: &str) -> Self {
         let leaf = Leaf { common_name: common_name.into(), is_ca: true, ..Leaf::named(&[]) };
-        let (params, key) = (leaf.params(), KeyPair::generate().unwrap());
+        let params = leaf.params();
+        let key = KeyPair::generate().unwrap();
         let pem = params.self_signed(&key).unwrap().pem();
         Self { issuer: Issuer::new(params, key), pem }
     }
@@ -80,7 +84,8 @@ impl Authority {
     /// Creates a CA whose certificate this one has signed.
     pub(crate) fn intermediate(&self, common_name: &str) -> Self {
         let leaf = Leaf { common_name: common_name.into(), is_ca: true, ..Leaf::named(&[]) };
-        let (params, key) = (leaf.params(), KeyPair::generate().unwrap());
+        let params = leaf.params();
+        let key = KeyPair::generate().unwrap();
         let pem = params.signed_by(&key, &self.issuer).unwrap().pem();
         Self { issuer: Issuer::new(params, key), pem }
     }
@@ -117,8 +122,10 @@ impl Issued {
 
 /// Writes a file in `dir`. Replaces an older file atomically, as careful tools do.
 pub(crate) fn written(dir: &Path, name: &str, content: &str) -> PathBuf {
-    let (file, new) = (dir.join(name), dir.join(format!("{name}.new")));
-    std::fs::write(&new, content).unwrap();
-    std::fs::rename(new, &file).unwrap();
+    let file = dir.join(name);
+    let temporary_file = dir.join(format!("{name}.new"));
+
+    std::fs::write(&temporary_file, content).unwrap();
+    std::fs::rename(temporary_file, &file).unwrap();
     file
 }

@@ -3,14 +3,14 @@
 use std::path::Path;
 
 use rustls::ServerConfig;
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::server::WebPkiClientVerifier;
 use tempfile::TempDir;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
 use tokio_rustls::TlsAcceptor;
 use topology::model::{Endpoint, StompUpstream, TlsIdentity};
-
-use rustls::pki_types::pem::PemObject;
 
 use super::testing::{Authority, Issued, Leaf, written};
 use super::*;
@@ -28,9 +28,10 @@ struct Upstream<'a> {
 }
 
 impl Upstream<'_> {
-    fn config(&self, issued: &Issued) -> Arc<ServerConfig> {
-        let chain: Vec<_> = issued.chain.iter().map(|der| der.clone().into()).collect();
-        let key = rustls::pki_types::pem::PemObject::from_pem_slice(issued.key_pem.as_bytes()).unwrap();
+    fn config(&self, certificate: &Issued) -> Arc<ServerConfig> {
+        let chain: Vec<_> = certificate.chain.iter().map(|der| der.clone().into()).collect();
+        let key = PrivateKeyDer::from_pem_slice(certificate.key_pem.as_bytes()).unwrap();
+
         let versions: &[_] = if self.only_tls12 { &[&rustls::version::TLS12] } else { rustls::ALL_VERSIONS };
         let builder =
             ServerConfig::builder_with_provider(provider()).with_protocol_versions(versions).unwrap();
@@ -38,12 +39,7 @@ impl Upstream<'_> {
             None => builder.with_no_client_auth(),
             Some(authority) => {
                 let mut roots = rustls::RootCertStore::empty();
-                roots
-                    .add(
-                        rustls::pki_types::pem::PemObject::from_pem_slice(authority.pem().as_bytes())
-                            .unwrap(),
-                    )
-                    .unwrap();
+                roots.add(CertificateDer::from_pem_slice(authority.pem().as_bytes()).unwrap()).unwrap();
                 let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider());
                 builder.with_client_cert_verifier(verifier.build().unwrap())
             }
@@ -52,24 +48,28 @@ impl Upstream<'_> {
     }
 
     /// Responds to one CONNECT over TLS. Ignores errors, because the test checks them on the client side.
-    async fn serve_one(&self, listener: TcpListener, issued: &Issued) {
-        let acceptor = TlsAcceptor::from(self.config(issued));
+    async fn serve_one(&self, listener: TcpListener, certificate: &Issued) {
+        let acceptor = TlsAcceptor::from(self.config(certificate));
         let (stream, _) = listener.accept().await.unwrap();
-        match acceptor.accept(stream).into_fallible().await {
-            Ok(mut stream) => {
-                let mut connect = Vec::new();
-                while !connect.ends_with(b"\0") {
-                    if stream.read_buf(&mut connect).await.unwrap_or(0) == 0 {
-                        return;
-                    }
-                }
-                stream.write_all(CONNECTED).await.unwrap();
-                stream.flush().await.unwrap();
-                stream.read_to_end(&mut connect).await.unwrap_or_default();
+        let mut stream = match acceptor.accept(stream).into_fallible().await {
+            Ok(stream) => stream,
+            Err((_, mut stream)) => {
+                // A close with unread bytes is a reset, which may overtake the alert.
+                drop(stream.read_to_end(&mut Vec::new()).await);
+                return;
             }
-            // A close with unread bytes is a reset, which may overtake the alert.
-            Err((_, mut stream)) => drop(stream.read_to_end(&mut Vec::new()).await),
+        };
+
+        let mut connect = Vec::new();
+        while !connect.ends_with(b"\0") {
+            if stream.read_buf(&mut connect).await.unwrap_or(0) == 0 {
+                return;
+            }
         }
+
+        stream.write_all(CONNECTED).await.unwrap();
+        stream.flush().await.unwrap();
+        stream.read_to_end(&mut connect).await.unwrap_or_default();
     }
 }
 
@@ -88,20 +88,21 @@ fn upstream(port: u16, host: &str, tls: TlsClient) -> StompUpstream {
     }
 }
 
-/// Connects to an upstream that has `issued`, and returns the client's error if there is one.
-async fn verdict_on(served: Upstream<'_>, issued: &Issued, tls: TlsClient) -> Result<(), String> {
+/// Connects to an upstream that has `certificate`, and returns the client's error if there is one.
+async fn verdict_on(server: Upstream<'_>, certificate: &Issued, tls: TlsClient) -> Result<(), String> {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let port = listener.local_addr().unwrap().port();
     let upstream = upstream(port, "localhost", tls);
     let settings = StompSettings::default();
-    let (connected, ()) = tokio::join!(
+
+    let (result, ()) = tokio::join!(
         async {
-            let connected = stomp::connect(&upstream, None, &settings).await;
-            connected.map(drop).map_err(|error| error.to_string())
+            let result = stomp::connect(&upstream, None, &settings).await;
+            result.map(drop).map_err(|error| error.to_string())
         },
-        served.serve_one(listener, issued)
+        server.serve_one(listener, certificate)
     );
-    connected.map_err(|error| error.replace(&format!("localhost:{port}: "), ""))
+    result.map_err(|error| error.replace(&format!("localhost:{port}: "), ""))
 }
 
 /// The settings of a client that trusts `ca` and has no certificate of its own.
@@ -111,10 +112,12 @@ fn trusting(ca: &Authority, dir: &Path) -> TlsClient {
 
 /// Checks the client's verification result for a server certificate signed by a trusted CA.
 async fn check(leaf: Leaf, expected: Result<(), &str>) {
-    let (dir, ca) = (TempDir::new().unwrap(), Authority::new("our ca"));
-    let issued = ca.issue(leaf);
+    let dir = TempDir::new().unwrap();
+    let ca = Authority::new("our ca");
+    let certificate = ca.issue(leaf);
+
     assert_eq!(
-        verdict_on(Upstream::default(), &issued, trusting(&ca, dir.path())).await,
+        verdict_on(Upstream::default(), &certificate, trusting(&ca, dir.path())).await,
         expected.map_err(str::to_owned)
     );
 }
@@ -129,6 +132,7 @@ async fn the_name_of_a_certificate_is_checked() {
              use one of these names, or add this one to the certificate"),
     )
     .await;
+
     // A common name alone does not count.
     check(
         Leaf { common_name: "localhost".into(), ..Leaf::named(&[]) },
@@ -145,28 +149,32 @@ async fn the_time_of_a_certificate_is_checked() {
         Err("its certificate (CN=leaf) has expired: it was valid until 2021-01-01T00:00:00Z"),
     )
     .await;
-    let (dir, ca) = (TempDir::new().unwrap(), Authority::new("our ca"));
-    let issued = ca.issue(Leaf { days: (2110, 2120), ..Leaf::named(&["localhost"]) });
-    let error = verdict_on(Upstream::default(), &issued, trusting(&ca, dir.path())).await.unwrap_err();
+
+    let dir = TempDir::new().unwrap();
+    let ca = Authority::new("our ca");
+    let certificate = ca.issue(Leaf { days: (2110, 2120), ..Leaf::named(&["localhost"]) });
+    let error = verdict_on(Upstream::default(), &certificate, trusting(&ca, dir.path())).await.unwrap_err();
     assert!(error.contains("is not valid yet: it becomes valid at 2110-01-01T00:00:00Z"), "{error}");
 }
 
 #[tokio::test]
 async fn a_certificate_of_another_ca_is_rejected() {
     let dir = TempDir::new().unwrap();
-    let (ours, theirs, namesake) =
-        (Authority::new("our ca"), Authority::new("their ca"), Authority::new("our ca"));
+    let our_ca = Authority::new("our ca");
+    let their_ca = Authority::new("their ca");
+    let same_name_ca = Authority::new("our ca");
     let file = dir.path().join("ca.pem").display().to_string();
-    for (issued, expected) in [
+
+    for (certificate, expected) in [
         (
-            theirs.issue(Leaf::named(&["localhost"])),
+            their_ca.issue(Leaf::named(&["localhost"])),
             format!(
                 "its certificate (CN=leaf) is not signed by a CA in {file}, but by CN=their ca: add that CA's \
                  certificate to the file, or have the peer send its intermediate certificates"
             ),
         ),
         (
-            namesake.issue(Leaf::named(&["localhost"])),
+            same_name_ca.issue(Leaf::named(&["localhost"])),
             format!(
                 "its certificate (CN=leaf) claims to be signed by CN=our ca, but not with the key of a CA in {file}: \
                  add that CA's certificate to the file"
@@ -180,34 +188,36 @@ async fn a_certificate_of_another_ca_is_rejected() {
             ),
         ),
     ] {
-        let verdict = verdict_on(Upstream::default(), &issued, trusting(&ours, dir.path())).await;
-        assert_eq!(verdict, Err(expected));
+        let result = verdict_on(Upstream::default(), &certificate, trusting(&our_ca, dir.path())).await;
+        assert_eq!(result, Err(expected));
     }
 }
 
 #[tokio::test]
 async fn a_chain_is_followed_to_a_ca_of_the_file() {
-    let (dir, root) = (TempDir::new().unwrap(), Authority::new("root"));
-    let middle = root.intermediate("middle");
-    let mut issued = middle.issue(Leaf::named(&["localhost"]));
-    let verdict = verdict_on(Upstream::default(), &issued, trusting(&root, dir.path())).await;
-    assert!(verdict.unwrap_err().contains("but by CN=middle"));
-    issued
-        .chain
-        .push(rustls::pki_types::CertificateDer::from_pem_slice(middle.pem().as_bytes()).unwrap().to_vec());
-    assert_eq!(verdict_on(Upstream::default(), &issued, trusting(&root, dir.path())).await, Ok(()));
+    let dir = TempDir::new().unwrap();
+    let root = Authority::new("root");
+    let intermediate = root.intermediate("middle");
+    let mut certificate = intermediate.issue(Leaf::named(&["localhost"]));
+
+    let result = verdict_on(Upstream::default(), &certificate, trusting(&root, dir.path())).await;
+    assert!(result.unwrap_err().contains("but by CN=middle"));
+
+    let intermediate_der = CertificateDer::from_pem_slice(intermediate.pem().as_bytes()).unwrap();
+    certificate.chain.push(intermediate_der.to_vec());
+    assert_eq!(verdict_on(Upstream::default(), &certificate, trusting(&root, dir.path())).await, Ok(()));
 }
 
 #[tokio::test]
 async fn a_certificate_signed_by_itself_may_be_its_own_ca() {
     let dir = TempDir::new().unwrap();
-    let issued = Leaf::named(&["localhost"]).self_signed();
-    let tls = TlsClient { ca: Some(written(dir.path(), "ca.pem", &issued.cert_pem)), identity: None };
-    assert_eq!(verdict_on(Upstream::default(), &issued, tls).await, Ok(()));
+    let certificate = Leaf::named(&["localhost"]).self_signed();
+    let tls = TlsClient { ca: Some(written(dir.path(), "ca.pem", &certificate.cert_pem)), identity: None };
+    assert_eq!(verdict_on(Upstream::default(), &certificate, tls).await, Ok(()));
 
-    let issued = Leaf { is_ca: true, ..Leaf::named(&["localhost"]) }.self_signed();
-    let tls = TlsClient { ca: Some(written(dir.path(), "ca.pem", &issued.cert_pem)), identity: None };
-    let error = verdict_on(Upstream::default(), &issued, tls).await.unwrap_err();
+    let certificate = Leaf { is_ca: true, ..Leaf::named(&["localhost"]) }.self_signed();
+    let tls = TlsClient { ca: Some(written(dir.path(), "ca.pem", &certificate.cert_pem)), identity: None };
+    let error = verdict_on(Upstream::default(), &certificate, tls).await.unwrap_err();
     assert!(error.contains("is a CA certificate, which a server cannot use"), "{error}");
     assert!(error.contains("-addext basicConstraints=critical,CA:FALSE"), "{error}");
 }
@@ -215,49 +225,56 @@ async fn a_certificate_signed_by_itself_may_be_its_own_ca() {
 /// No public CA has signed the test's certificate, wherever the test runs.
 #[tokio::test]
 async fn without_a_file_the_systems_cas_count() {
-    let issued = Authority::new("our ca").issue(Leaf::named(&["localhost"]));
+    let certificate = Authority::new("our ca").issue(Leaf::named(&["localhost"]));
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let port = listener.local_addr().unwrap().port();
     let upstream = upstream(port, "localhost", TlsClient { ca: None, identity: None });
-    let served = Upstream::default();
+    let server = Upstream::default();
     let settings = StompSettings::default();
+
     let error = tokio::select! {
         biased;
-        connected = stomp::connect(&upstream, None, &settings) => connected.err().unwrap().to_string(),
-        () = served.serve_one(listener, &issued) => panic!("the client waits for the result of the handshake"),
+        result = stomp::connect(&upstream, None, &settings) => result.err().unwrap().to_string(),
+        () = server.serve_one(listener, &certificate) => panic!("the client waits for the result of the handshake"),
     };
+
     let untrusted = "is not signed by a CA that this system trusts, but by CN=our ca: set `ca` (`--ca` on the \
      command line) to a file with that CA's certificate";
-    let none = "contains no CA: install the ca-certificates package, or set `ca` to a CA file";
-    assert!(error.contains(untrusted) || error.contains(none), "{error}");
+    let no_system_ca = "contains no CA: install the ca-certificates package, or set `ca` to a CA file";
+    assert!(error.contains(untrusted) || error.contains(no_system_ca), "{error}");
 }
 
 #[tokio::test]
 async fn a_client_certificate_is_sent_only_on_request() {
-    let (dir, ca) = (TempDir::new().unwrap(), Authority::new("our ca"));
-    let (issued, ours) = (ca.issue(Leaf::named(&["localhost"])), ca.issue(Leaf::named(&["us-east.test"])));
-    let strange = Authority::new("strange ca").issue(Leaf::named(&["us-east.test"]));
+    let dir = TempDir::new().unwrap();
+    let ca = Authority::new("our ca");
+    let certificate = ca.issue(Leaf::named(&["localhost"]));
+    let trusted_client = ca.issue(Leaf::named(&["us-east.test"]));
+    let untrusted_client = Authority::new("strange ca").issue(Leaf::named(&["us-east.test"]));
+
     for only_tls12 in [false, true] {
-        let asking = || Upstream { client_ca: Some(&ca), only_tls12 };
-        let with = |issued: &Issued| TlsClient {
-            identity: Some(issued.files(dir.path(), "client")),
+        let mutual_tls_server = || Upstream { client_ca: Some(&ca), only_tls12 };
+        let client_with = |certificate: &Issued| TlsClient {
+            identity: Some(certificate.files(dir.path(), "client")),
             ..trusting(&ca, dir.path())
         };
-        assert_eq!(verdict_on(asking(), &issued, with(&ours)).await, Ok(()));
+        assert_eq!(verdict_on(mutual_tls_server(), &certificate, client_with(&trusted_client)).await, Ok(()));
 
-        let error = verdict_on(asking(), &issued, trusting(&ca, dir.path())).await.unwrap_err();
-        let fix = "it requested a client certificate, but the link has none: set tls.cert and tls.key";
-        assert!(error.contains(fix), "{only_tls12}: {error}");
+        let error =
+            verdict_on(mutual_tls_server(), &certificate, trusting(&ca, dir.path())).await.unwrap_err();
+        let remedy = "it requested a client certificate, but the link has none: set tls.cert and tls.key";
+        assert!(error.contains(remedy), "{only_tls12}: {error}");
 
-        let error = verdict_on(asking(), &issued, with(&strange)).await.unwrap_err();
+        let error =
+            verdict_on(mutual_tls_server(), &certificate, client_with(&untrusted_client)).await.unwrap_err();
         let file = dir.path().join("client.pem");
-        let fix = format!("it may have rejected our client certificate {} (CN=leaf)", file.display());
-        assert!(error.contains(&fix), "{only_tls12}: {error}");
+        let remedy = format!("it may have rejected our client certificate {} (CN=leaf)", file.display());
+        assert!(error.contains(&remedy), "{only_tls12}: {error}");
         assert!(error.contains("it does not trust the CA of our certificate"), "{only_tls12}: {error}");
 
-        let quiet = Upstream { client_ca: None, only_tls12 };
+        let server = Upstream { client_ca: None, only_tls12 };
         assert_eq!(
-            verdict_on(quiet, &issued, with(&ours)).await,
+            verdict_on(server, &certificate, client_with(&trusted_client)).await,
             Ok(()),
             "an upstream that does not ask for a certificate"
         );
@@ -266,14 +283,16 @@ async fn a_client_certificate_is_sent_only_on_request() {
 
 /// Returns the client's error about a peer that does not speak TLS.
 async fn without_tls(peer: impl AsyncFnOnce(TcpStream), settings: StompSettings) -> String {
-    let (dir, ca) = (TempDir::new().unwrap(), Authority::new("our ca"));
+    let dir = TempDir::new().unwrap();
+    let ca = Authority::new("our ca");
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let port = listener.local_addr().unwrap().port();
     let upstream = upstream(port, "localhost", trusting(&ca, dir.path()));
-    let (connected, ()) = tokio::join!(stomp::connect(&upstream, None, &settings), async {
+
+    let (result, ()) = tokio::join!(stomp::connect(&upstream, None, &settings), async {
         peer(listener.accept().await.unwrap().0).await;
     });
-    connected.err().unwrap().to_string().replace(&format!("localhost:{port}: "), "")
+    result.err().unwrap().to_string().replace(&format!("localhost:{port}: "), "")
 }
 
 #[tokio::test]
@@ -309,40 +328,49 @@ async fn a_peer_without_tls_is_recognized() {
 
 #[tokio::test]
 async fn frames_go_both_ways_over_tls() {
-    let (dir, ca) = (TempDir::new().unwrap(), Authority::new("our ca"));
-    let issued = ca.issue(Leaf::named(&["localhost"]));
+    let dir = TempDir::new().unwrap();
+    let ca = Authority::new("our ca");
+    let certificate = ca.issue(Leaf::named(&["localhost"]));
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let port = listener.local_addr().unwrap().port();
-    let acceptor = TlsAcceptor::from(Upstream::default().config(&issued));
+    let acceptor = TlsAcceptor::from(Upstream::default().config(&certificate));
     let body = bytes::Bytes::from(vec![b'x'; 3_000_000]);
-    let serve = async {
+
+    let server = async {
         let (stream, _) = listener.accept().await.unwrap();
         let mut stream = acceptor.accept(stream).await.unwrap();
         stream.write_all(CONNECTED).await.unwrap();
         stream.flush().await.unwrap();
-        let mut heard = Vec::new();
-        while heard.len() < body.len() || !heard.ends_with(b"\0") {
-            assert_ne!(stream.read_buf(&mut heard).await.unwrap(), 0);
+
+        let mut input = Vec::new();
+        while input.len() < body.len() || !input.ends_with(b"\0") {
+            assert_ne!(stream.read_buf(&mut input).await.unwrap(), 0);
         }
+
         stream.write_all(b"RECEIPT\nreceipt-id:1\n\n\0\n").await.unwrap();
         stream.flush().await.unwrap();
-        drop(stream.read_to_end(&mut heard).await);
+        drop(stream.read_to_end(&mut input).await);
     };
-    let dial = async {
+
+    let client = async {
         let upstream = upstream(port, "localhost", trusting(&ca, dir.path()));
         let mut connection = stomp::connect(&upstream, None, &StompSettings::default()).await.unwrap();
         connection.send("/queue/a", [("receipt", "1")].into_iter(), &body);
         assert!(matches!(connection.next().await, Ok(Incoming::Receipt(receipt)) if receipt.id == "1"));
     };
-    tokio::join!(serve, dial);
+
+    tokio::join!(server, client);
 }
 
 #[tokio::test]
 async fn errors_for_unusable_files_name_the_file_and_the_remedy() {
-    let (dir, ca) = (TempDir::new().unwrap(), Authority::new("our ca"));
-    let (one, other) = (ca.issue(Leaf::named(&["a.test"])), ca.issue(Leaf::named(&["b.test"])));
+    let dir = TempDir::new().unwrap();
+    let ca = Authority::new("our ca");
+    let one = ca.issue(Leaf::named(&["a.test"]));
+    let other = ca.issue(Leaf::named(&["b.test"]));
     let chain = format!("{}{}", ca.pem(), one.cert_pem);
-    let cut = &one.cert_pem[..one.cert_pem.len() - 40];
+    let truncated_pem = &one.cert_pem[..one.cert_pem.len() - 40];
+
     for (cert, key, expected) in [
         (
             "",
@@ -350,7 +378,7 @@ async fn errors_for_unusable_files_name_the_file_and_the_remedy() {
             "the certificate file CERT contains no PEM certificate: expected the line",
         ),
         (&one.key_pem, &one.key_pem, "the certificate file CERT contains no PEM certificate"),
-        (cut, &one.key_pem, "the certificate file CERT is truncated: a -----BEGIN has no -----END"),
+        (truncated_pem, &one.key_pem, "the certificate file CERT is truncated: a -----BEGIN has no -----END"),
         ("-----BEGIN CERTIFICATE-----\n*\n-----END CERTIFICATE-----\n", &one.key_pem, "CERT is not PEM"),
         ("-----BEGIN CERTIFICATE\nsecret\n", &one.key_pem, "CERT contains a malformed -----BEGIN line"),
         (
@@ -376,6 +404,7 @@ async fn errors_for_unusable_files_name_the_file_and_the_remedy() {
             cert: written(dir.path(), "cert.pem", cert),
             key: written(dir.path(), "cert.key", key),
         };
+
         let error = Identity::read(&files).await.unwrap_err().to_string();
         let error = error.replace(&files.cert.display().to_string(), "CERT");
         let error = error.replace(&files.key.display().to_string(), "KEY");
@@ -389,10 +418,13 @@ async fn a_missing_file_and_an_endless_device_are_errors() {
     let client = |ca: &str| TlsClient { ca: Some(ca.into()), identity: None };
     let error = TlsFiles::read(&client("/nonexistent/ca.pem")).await.unwrap_err().to_string();
     assert!(error.starts_with("the CA file /nonexistent/ca.pem cannot be read: "), "{error}");
+
     let error = TlsFiles::read(&client("/dev/zero")).await.unwrap_err().to_string();
     assert!(error.starts_with("the CA file /dev/zero is larger than 1 MiB"), "{error}");
+
     let error = TlsFiles::read(&client("/")).await.unwrap_err().to_string();
     assert!(error.starts_with("the CA file / cannot be read: "), "{error}");
+
     let upstream = upstream(1, "localhost", client("/nonexistent/ca.pem"));
     let error = stomp::connect(&upstream, None, &StompSettings::default()).await.err().unwrap();
     assert!(matches!(error, stomp::ConnectError::Files(_)), "no connection was opened");
@@ -400,22 +432,26 @@ async fn a_missing_file_and_an_endless_device_are_errors() {
 
 #[tokio::test]
 async fn no_secret_is_shown() {
-    let (dir, ca) = (TempDir::new().unwrap(), Authority::new("our ca"));
-    let issued = ca.issue(Leaf::named(&["a.test"]));
-    let identity = Some(issued.files(dir.path(), "client"));
+    let dir = TempDir::new().unwrap();
+    let ca = Authority::new("our ca");
+    let certificate = ca.issue(Leaf::named(&["a.test"]));
+    let identity = Some(certificate.files(dir.path(), "client"));
     let files = TlsFiles::read(&TlsClient { identity, ..trusting(&ca, dir.path()) }).await.unwrap();
-    let shown = format!("{files:?}");
-    let key = rustls::pki_types::PrivateKeyDer::from_pem_slice(issued.key_pem.as_bytes()).unwrap();
-    let start = format!("{:?}", &key.secret_der()[..8]);
-    assert!(!shown.contains(start.trim_matches(['[', ']'])), "{shown}");
+
+    let debug_text = format!("{files:?}");
+    let key = PrivateKeyDer::from_pem_slice(certificate.key_pem.as_bytes()).unwrap();
+    let key_prefix = format!("{:?}", &key.secret_der()[..8]);
+    assert!(!debug_text.contains(key_prefix.trim_matches(['[', ']'])), "{debug_text}");
 }
 
 #[tokio::test]
 async fn an_invalid_host_name_is_an_error() {
-    let (dir, ca) = (TempDir::new().unwrap(), Authority::new("our ca"));
+    let dir = TempDir::new().unwrap();
+    let ca = Authority::new("our ca");
     let files = TlsFiles::read(&trusting(&ca, dir.path())).await.unwrap();
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let stream = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+
     let error = files.begin(stream, "not a host").await.unwrap_err();
     assert_eq!(error, TlsError::Host("not a host".to_owned()));
 }

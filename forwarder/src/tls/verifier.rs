@@ -26,8 +26,10 @@ pub(super) struct Verifier {
 impl Verifier {
     /// Accepts certificates for `host` that `authorities` have signed.
     pub(super) fn new(authorities: &Authorities, host: &str) -> Result<Self, TlsError> {
-        let inner = WebPkiServerVerifier::builder_with_provider(authorities.roots(), provider()).build();
-        let inner = inner.map_err(|error| TlsError::Handshake(error.to_string()))?;
+        let inner = WebPkiServerVerifier::builder_with_provider(authorities.roots(), provider())
+            .build()
+            .map_err(|error| TlsError::Handshake(error.to_string()))?;
+
         let authorities = authorities.clone();
         let host = host.to_owned();
         Ok(Self { inner, authorities, host, refusal: OnceLock::new(), expiry: OnceLock::new() })
@@ -46,18 +48,22 @@ impl Verifier {
     fn explain(&self, error: &Error, certificate: &Certificate, now_seconds: i64) -> String {
         let Self { authorities, host, .. } = self;
         let Certificate { subject, issuer, .. } = certificate;
-        if let Some(fault) = certificate.time_fault(now_seconds) {
-            return format!("its certificate ({subject}) {fault}");
+
+        if let Some(reason) = certificate.time_fault(now_seconds) {
+            return format!("its certificate ({subject}) {reason}");
         }
-        let Error::InvalidCertificate(fault) = error else {
+        let Error::InvalidCertificate(reason) = error else {
             return format!("its certificate ({subject}) was rejected: {error}");
         };
-        match fault {
-            _ if !certificate.names_a_host() => format!(
+        if !certificate.names_a_host() {
+            return format!(
                 "its certificate ({subject}) has no subjectAltName, and the common name is ignored: reissue it \
                  with openssl's -addext subjectAltName={}",
                 alternative(host)
-            ),
+            );
+        }
+
+        match reason {
             CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. } => format!(
                 "its certificate is for {}, not for {host}: \
                  use one of these names, or add this one to the certificate",
@@ -97,18 +103,21 @@ impl ServerCertVerifier for Verifier {
         ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        let verify =
-            |at| self.inner.verify_server_cert(end_entity, intermediates, server_name, ocsp_response, at);
-        let verdict = verify(now);
-        let now_seconds = i64::try_from(now.as_secs()).unwrap_or(i64::MAX);
-        self.expiry.get_or_init(|| expiry::of_chain(end_entity, intermediates, |at| verify(at).is_ok()));
-        if let Err(error) = &verdict {
+        let verify_at =
+            |time| self.inner.verify_server_cert(end_entity, intermediates, server_name, ocsp_response, time);
+        let result = verify_at(now);
+
+        self.expiry
+            .get_or_init(|| expiry::of_chain(end_entity, intermediates, |time| verify_at(time).is_ok()));
+
+        if let Err(error) = &result {
+            let now_seconds = i64::try_from(now.as_secs()).unwrap_or(i64::MAX);
             self.refusal.get_or_init(|| match Certificate::parse(end_entity) {
                 Some(certificate) => self.explain(error, &certificate, now_seconds),
                 None => format!("its certificate was rejected: {error}"),
             });
         }
-        verdict
+        result
     }
 
     fn verify_tls12_signature(

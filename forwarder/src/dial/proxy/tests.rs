@@ -8,50 +8,55 @@ use super::*;
 const SECRET: &str = "geheim";
 const SOCKS_LOGGED_IN: &[u8] = b"\x05\x02\x01\x00";
 
-/// The outcome of a handshake with a proxy that sends `answer` and then goes silent.
+/// The outcome of a handshake with a proxy that sends `response` and then goes silent.
 struct Talk {
     result: Result<(), Failed>,
     sent: Vec<u8>,
     unread: Vec<u8>,
 }
 
-fn talk_with(kind: ProxyKind, host: &str, passcode: &str, answer: &[u8]) -> Talk {
+fn talk_with(kind: ProxyKind, host: &str, passcode: &str, response: &[u8]) -> Talk {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build();
     runtime.unwrap().block_on(async {
-        let (mut near, mut proxy) = duplex(1 << 20);
-        proxy.write_all(answer).await.unwrap();
+        let (mut client, mut proxy) = duplex(1 << 20);
+        proxy.write_all(response).await.unwrap();
+
         let login = Login { name: "me", passcode: Passcode::new(passcode), file: "/p".as_ref() };
         let result =
-            handshake(&mut near, kind, Some(&login), &Endpoint { host: host.into(), port: 258 }).await;
-        let (mut sent, mut unread) = (Vec::new(), Vec::new());
-        near.shutdown().await.unwrap();
+            handshake(&mut client, kind, Some(&login), &Endpoint { host: host.into(), port: 258 }).await;
+
+        let mut sent = Vec::new();
+        let mut unread = Vec::new();
+        client.shutdown().await.unwrap();
         proxy.shutdown().await.unwrap();
         proxy.read_to_end(&mut sent).await.unwrap();
-        near.read_to_end(&mut unread).await.unwrap();
+        client.read_to_end(&mut unread).await.unwrap();
         Talk { result, sent, unread }
     })
 }
 
-fn talk(kind: ProxyKind, answer: &[u8]) -> Talk {
-    talk_with(kind, "hub", SECRET, answer)
+fn talk(kind: ProxyKind, response: &[u8]) -> Talk {
+    talk_with(kind, "hub", SECRET, response)
 }
 
-fn failure(kind: ProxyKind, answer: &[u8]) -> String {
-    format!("{:?}", talk(kind, answer).result.unwrap_err())
+fn failure(kind: ProxyKind, response: &[u8]) -> String {
+    format!("{:?}", talk(kind, response).result.unwrap_err())
 }
 
 #[test]
 fn a_handshake_leaves_the_bytes_of_the_far_end_unread() {
     let socks = |address: &[u8]| [SOCKS_LOGGED_IN, b"\x05\x00\x00", address, b"\x00\x01"].concat();
-    for (kind, answer) in [
+    for (kind, response) in [
         (ProxyKind::Http, b"HTTP/1.0 200 OK\n\n".to_vec()),
         (ProxyKind::Http, b"HTTP/1.1 100 Continue\r\n\r\nHTTP/1.1 204\r\nContent-Length: 3\r\n\r\n".to_vec()),
         (ProxyKind::Socks5, socks(b"\x01abcd")),
         (ProxyKind::Socks5, socks(b"\x03\x02ab")),
         (ProxyKind::Socks5, socks(b"\x040123456789abcdef")),
     ] {
-        let talk = talk(kind, &[&answer[..], b"far"].concat());
-        assert_eq!((talk.result, &*talk.unread), (Ok(()), &b"far"[..]));
+        let outcome = talk(kind, &[&response[..], b"far"].concat());
+
+        assert_eq!(outcome.result, Ok(()));
+        assert_eq!(outcome.unread, b"far");
     }
 }
 
@@ -62,6 +67,7 @@ fn the_proxy_gets_a_name_as_a_name_and_an_address_as_an_address() {
         let expected = [b"\x05\x02\x00\x02\x01\x02me\x06geheim\x05\x01\x00", address, b"\x01\x02"].concat();
         assert_eq!(talk_with(ProxyKind::Socks5, host, SECRET, SOCKS_LOGGED_IN).sent, expected);
     }
+
     let sent = String::from_utf8(talk_with(ProxyKind::Http, "::1", SECRET, b"").sent).unwrap();
     assert!(sent.starts_with("CONNECT [::1]:258 HTTP/1.1\r\nHost: [::1]:258\r\n"), "{sent}");
     assert!(sent.ends_with("\r\nProxy-Authorization: Basic bWU6Z2VoZWlt\r\n\r\n"), "{sent}");
@@ -69,20 +75,24 @@ fn the_proxy_gets_a_name_as_a_name_and_an_address_as_an_address() {
 
 #[test]
 fn a_handshake_is_bounded_in_time_and_in_bytes() {
-    let silent = "Proxy(\"the proxy did not respond within 15s; ";
-    assert!(failure(ProxyKind::Http, b"HTTP/1.1 200 OK\r\n").starts_with(&format!("From{silent}")));
-    assert!(failure(ProxyKind::Socks5, SOCKS_LOGGED_IN).starts_with(&format!("From{silent}")));
-    assert!(failure(ProxyKind::Socks5, b"").starts_with(&format!("To{silent}")));
-    for endless in ["HTTP/1.1 200 OK\r\n", "HTTP/1.1 100 Continue\r\n\r\n"] {
-        assert!(failure(ProxyKind::Http, endless.repeat(2000).as_bytes()).contains("exceeds 16384 bytes"));
+    let timeout_error = "Proxy(\"the proxy did not respond within 15s; ";
+    assert!(failure(ProxyKind::Http, b"HTTP/1.1 200 OK\r\n").starts_with(&format!("From{timeout_error}")));
+    assert!(failure(ProxyKind::Socks5, SOCKS_LOGGED_IN).starts_with(&format!("From{timeout_error}")));
+    assert!(failure(ProxyKind::Socks5, b"").starts_with(&format!("To{timeout_error}")));
+
+    for repeated_text in ["HTTP/1.1 200 OK\r\n", "HTTP/1.1 100 Continue\r\n\r\n"] {
+        assert!(
+            failure(ProxyKind::Http, repeated_text.repeat(2000).as_bytes()).contains("exceeds 16384 bytes")
+        );
     }
-    let long = talk_with(ProxyKind::Socks5, "hub", &"x".repeat(256), SOCKS_LOGGED_IN).result;
-    assert!(format!("{long:?}").contains("the passcode in /p is longer than the 255 bytes"));
+
+    let result = talk_with(ProxyKind::Socks5, "hub", &"x".repeat(256), SOCKS_LOGGED_IN).result;
+    assert!(format!("{result:?}").contains("the passcode in /p is longer than the 255 bytes"));
 }
 
 #[test]
 fn an_unusual_response_gets_its_remedy() {
-    for (kind, answer, expected) in [
+    for (kind, response, expected) in [
         (ProxyKind::Http, &b"SSH-2.0"[..], "is not HTTP; check the scheme"),
         (ProxyKind::Http, b"HTTP/1.1 2x\r\n\r\n", "is not HTTP; check the scheme"),
         (ProxyKind::Http, b"HTTP/1.1 405 No\r\n\r\n", "405 Method Not Allowed; check that this is a proxy"),
@@ -100,7 +110,7 @@ fn an_unusual_response_gets_its_remedy() {
         (ProxyKind::Socks5, b"\x05\xff", "does not accept password authentication"),
         (ProxyKind::Socks5, b"\x05\x00\x05\x63", "SOCKS code 99 (unknown)"),
     ] {
-        let failure = failure(kind, answer);
+        let failure = failure(kind, response);
         assert!(failure.contains(expected), "{failure}");
     }
 }
@@ -109,12 +119,12 @@ proptest! {
     #[test]
     fn no_response_makes_a_handshake_panic_or_show_the_passcode(status in 0..1000_u16, rest: Vec<u8>) {
         let head = format!("HTTP/1.1 {status} {SECRET}\r\nProxy-Authenticate: {SECRET}\r\n");
-        for (kind, answer) in [
+        for (kind, response) in [
             (ProxyKind::Http, [head.as_bytes(), &rest, b"\r\n\r\n"].concat()),
             (ProxyKind::Socks5, [SOCKS_LOGGED_IN, b"\x05", &rest].concat()),
         ] {
-            let shown = format!("{:?}", talk(kind, &answer).result);
-            prop_assert!(!shown.contains(SECRET));
+            let text = format!("{:?}", talk(kind, &response).result);
+            prop_assert!(!text.contains(SECRET));
         }
     }
 }

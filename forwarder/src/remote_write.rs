@@ -1,11 +1,11 @@
 //! The storage format for Prometheus remote write requests. No I/O.
 //!
-//! A request is split into batch-sized pieces. A piece consists of a zero byte (no line starts with one), the
+//! A request is split into batch-sized chunks. A chunk consists of a zero byte (no line starts with one), the
 //! [`Sender`], and a remote write 1.0 message. Each field of that message is an entry that, like a line, contains at
-//! most one sample, so pieces can be joined and split by copying bytes. Two extra series fields carry the metadata and
+//! most one sample, so chunks can be joined and split by copying bytes. Two extra series fields carry the metadata and
 //! start timestamp of version 2.0.
 //!
-//! A piece is converted to lines only for a receiver that supports nothing else. Those lines also fit in one batch.
+//! A chunk is converted to lines only for a receiver that supports nothing else. Those lines also fit in one batch.
 
 mod cutter;
 mod histogram;
@@ -13,6 +13,7 @@ pub(crate) mod lines;
 mod message;
 pub mod protobuf;
 pub(crate) mod read;
+mod schema;
 mod series;
 #[cfg(test)]
 pub(crate) mod tests;
@@ -35,7 +36,7 @@ pub use self::series::{Label, NAME, Point, Series};
 pub use self::verbatim::Verbatim;
 pub(crate) use self::writer::{Writer, compress};
 
-/// The first byte of a piece, and of its compressed form.
+/// The first byte of a chunk, and of its compressed form.
 pub(crate) const MAGIC: u8 = 0;
 /// The tenant headers of Mimir and Cortex, Thanos, and VictoriaMetrics.
 pub const TENANT_HEADERS: [&str; 4] = ["x-scope-orgid", "thanos-tenant", "accountid", "projectid"];
@@ -74,7 +75,7 @@ pub enum MessageError {
     TooLarge,
 }
 
-/// The request attributes outside the message. Only pieces with equal senders may be merged into one request.
+/// The request attributes outside the message. Only chunks with equal senders may be merged into one request.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct Sender {
     /// Distinguishes clients, including the two replicas of an HA pair.
@@ -97,27 +98,40 @@ impl Sender {
 
     /// Whether `entry` is a `target_info` sample that an agent generated for this sender.
     pub(crate) fn has_target_info_in(&self, entry: &[u8]) -> bool {
-        let has_name =
-            |item| matches!(item, Item::Series(it) if it.labels.contains(&(NAME, TARGET_INFO.as_bytes())));
-        self.id == 0
-            && self.is_version_2
-            && memchr::memmem::find(entry, TARGET_INFO.as_bytes()).is_some()
-            && Item::of_entry(entry).is_ok_and(has_name)
+        let is_otlp = self.id == 0 && self.is_version_2;
+        if !is_otlp {
+            return false;
+        }
+
+        // Searching for the name is cheaper than parsing the entry.
+        if memchr::memmem::find(entry, TARGET_INFO.as_bytes()).is_none() {
+            return false;
+        }
+
+        let Ok(Item::Series(series)) = Item::of_entry(entry) else { return false };
+        series.labels.contains(&(NAME, TARGET_INFO.as_bytes()))
     }
 
-    /// The prefix of each of its pieces.
+    /// The prefix of each of its chunks.
     pub(crate) fn head(&self) -> Vec<u8> {
         [&[MAGIC][..], &self.encode_length_delimited_to_vec()].concat()
     }
 
-    /// Splits a piece into its sender and its message.
-    pub fn of(piece: &[u8]) -> Result<(Self, &[u8]), Malformed> {
-        let mut rest = piece.strip_prefix(&[MAGIC]).ok_or(Malformed)?;
+    /// Splits a chunk into its sender and its message.
+    pub fn of(chunk: &[u8]) -> Result<(Self, &[u8]), Malformed> {
+        let mut rest = chunk.strip_prefix(&[MAGIC]).ok_or(Malformed)?;
         let sender = Self::decode_length_delimited(&mut rest).map_err(|_| Malformed)?;
-        let fits_header =
-            |text: &Vec<u8>| text.len() <= TENANT_BYTES_MAX && HeaderValue::from_bytes(text).is_ok();
-        let is_valid = sender.tenant.len() <= TENANT_HEADERS.len() && sender.tenant.iter().all(fits_header);
-        if is_valid { Ok((sender, rest)) } else { Err(Malformed) }
+
+        if sender.tenant.len() > TENANT_HEADERS.len() {
+            return Err(Malformed);
+        }
+        for value in &sender.tenant {
+            if value.len() > TENANT_BYTES_MAX || HeaderValue::from_bytes(value).is_err() {
+                return Err(Malformed);
+            }
+        }
+
+        Ok((sender, rest))
     }
 
     pub(crate) fn to_header(&self) -> String {
@@ -125,11 +139,12 @@ impl Sender {
     }
 
     pub(crate) fn from_header(text: &str) -> Option<Self> {
-        Self::decode(&*BASE64_URL_SAFE_NO_PAD.decode(text).ok()?).ok()
+        let bytes = BASE64_URL_SAFE_NO_PAD.decode(text).ok()?;
+        Self::decode(bytes.as_slice()).ok()
     }
 }
 
-/// Whether the decoded `content` of a batch is a request piece rather than lines.
+/// Whether the decoded `content` of a batch is a request chunk rather than lines.
 pub fn is_request(content: &[u8]) -> bool {
     content.first() == Some(&MAGIC)
 }
@@ -148,11 +163,11 @@ pub struct LeftOut {
 }
 
 impl AddAssign for LeftOut {
-    fn add_assign(&mut self, more: Self) {
-        self.histograms += more.histograms;
-        self.exemplars += more.exemplars;
-        self.metadata += more.metadata;
-        self.long_samples += more.long_samples;
+    fn add_assign(&mut self, other: Self) {
+        self.histograms += other.histograms;
+        self.exemplars += other.exemplars;
+        self.metadata += other.metadata;
+        self.long_samples += other.long_samples;
     }
 }
 
@@ -167,7 +182,7 @@ pub(crate) enum Kind {
     Note,
 }
 
-/// One field of the message of a piece.
+/// One field of the message of a chunk.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Entry<'a> {
     /// The whole field.
@@ -179,82 +194,126 @@ pub(crate) struct Entry<'a> {
     pub(crate) time_ms: i64,
 }
 
-/// The entries of the `message` of a piece.
-pub(crate) fn entries(message: &[u8]) -> Result<Vec<Entry<'_>>, Malformed> {
-    let (mut fields, mut entries) = (Fields(message), Vec::new());
-    loop {
-        let before = fields.0;
-        let Some((number, value)) = fields.next()? else { return Ok(entries) };
-        let (bytes, inside) = (&before[..before.len() - fields.0.len()], value.bytes()?);
-        let mut entry = Entry { bytes, labels: inside, kind: Kind::Note, time_ms: 0 };
-        let mut series = Fields(if number == 1 { inside } else { &[] });
-        while let Some((number, Value::Bytes(bytes))) = series.next()? {
+impl<'a> Entry<'a> {
+    /// Sets the labels, kind and timestamp from an encoded `series`, whose labels precede its sample.
+    fn scan_series(&mut self, series: &'a [u8]) -> Result<(), Malformed> {
+        let mut fields = Fields(series);
+        while let Some((number, Value::Bytes(content))) = fields.next()? {
             match number {
-                1 => entry.labels = &inside[..inside.len() - series.0.len()],
-                2 | 4 => {
-                    entry.kind = match (number, Fields(bytes).next()?) {
-                        (2, _) => Kind::Float,
-                        (_, Some((2, _))) => Kind::FloatHistogram,
+                schema::LABELS => {
+                    let labels_end = series.len() - fields.0.len();
+                    self.labels = &series[..labels_end];
+                }
+                schema::SERIES_SAMPLES => {
+                    self.kind = Kind::Float;
+                    self.time_ms = Point::parse_float(content)?.time_ms;
+                }
+                schema::V1_SERIES_HISTOGRAMS => {
+                    self.kind = match Fields(content).next()? {
+                        Some((schema::HISTOGRAM_FLOAT_COUNT, _)) => Kind::FloatHistogram,
                         _ => Kind::Histogram,
                     };
-                    entry.time_ms = Point::read(number == 4, bytes)?.time_ms;
+                    self.time_ms = Point::parse_histogram(content)?.time_ms;
                 }
                 _ => break,
             }
+        }
+        Ok(())
+    }
+}
+
+/// The entries of the `message` of a chunk.
+pub(crate) fn entries(message: &[u8]) -> Result<Vec<Entry<'_>>, Malformed> {
+    let mut fields = Fields(message);
+    let mut entries = Vec::new();
+    loop {
+        let input = fields.0;
+        let Some((number, value)) = fields.next()? else { return Ok(entries) };
+        let field_length = input.len() - fields.0.len();
+        let content = value.bytes()?;
+
+        let mut entry =
+            Entry { bytes: &input[..field_length], labels: content, kind: Kind::Note, time_ms: 0 };
+        if number == schema::V1_REQUEST_SERIES {
+            entry.scan_series(content)?;
         }
         entries.push(entry);
     }
 }
 
-/// The name of the first series in a piece, in line format. `None` if `content` is not a piece.
+/// The name of the first series in a chunk, in line format. `None` if `content` is not a chunk.
 pub fn first_name(content: &[u8]) -> Option<String> {
-    match Item::of_entry(Sender::of(content).ok()?.1) {
+    let (_, message) = Sender::of(content).ok()?;
+    match Item::of_entry(message) {
         Ok(Item::Series(series)) => series.name(),
         _ => Some(String::new()),
     }
 }
 
-/// Converts a piece to LF-terminated lines.
-pub fn to_lines(piece: &[u8]) -> Result<(Vec<u8>, LeftOut), Malformed> {
-    let (mut text, mut left_out) = (String::new(), LeftOut::default());
-    for entry in entries(Sender::of(piece)?.1)? {
-        left_out += lines::write(&Item::of_entry(entry.bytes)?, &mut text)?;
+/// Converts a chunk to LF-terminated lines.
+pub fn to_lines(chunk: &[u8]) -> Result<(Vec<u8>, LeftOut), Malformed> {
+    let (_, message) = Sender::of(chunk)?;
+
+    let mut text = String::new();
+    let mut omitted = LeftOut::default();
+    for entry in entries(message)? {
+        let item = Item::of_entry(entry.bytes)?;
+        omitted += lines::write(&item, &mut text)?;
     }
-    Ok((text.into_bytes(), left_out))
+    Ok((text.into_bytes(), omitted))
 }
 
 /// Reverses [`to_lines`], except for the data that it omitted.
 pub(crate) fn from_lines(sender: &Sender, lines: &[u8]) -> Result<Vec<u8>, Malformed> {
-    let mut piece = sender.head();
-    lines::read(lines, &[], &mut piece)?;
-    Ok(piece)
+    let mut chunk = sender.head();
+    lines::read(lines, &[], &mut chunk)?;
+    Ok(chunk)
 }
 
-/// Concatenates the `pieces` of one sender into one piece. Empty if there are none.
-pub fn join(pieces: impl Iterator<Item = Piece>) -> Vec<u8> {
-    let mut pieces = pieces.map(|piece| piece.content);
-    let mut joined = pieces.next().unwrap_or_default();
-    pieces.for_each(|piece| joined.extend(Sender::of(&piece).map_or(&[][..], |(_, message)| message)));
-    joined
-}
+/// Concatenates the `chunks` of one sender into one chunk. Empty if there are none.
+pub fn join(mut chunks: impl Iterator<Item = Piece>) -> Vec<u8> {
+    let Some(first_chunk) = chunks.next() else { return Vec::new() };
 
-/// Returns a piece with the entries that `is_kept` selects by index.
-pub(crate) fn select(piece: &[u8], is_kept: impl Fn(usize) -> bool) -> Result<Vec<u8>, Malformed> {
-    let (sender, message) = Sender::of(piece)?;
-    let mut kept = sender.head();
-    for (_, entry) in entries(message)?.iter().enumerate().filter(|(number, _)| is_kept(*number)) {
-        kept.extend_from_slice(entry.bytes);
+    // Only the first chunk keeps its sender prefix.
+    let mut content = first_chunk.content;
+    for chunk in chunks {
+        if let Ok((_, message)) = Sender::of(&chunk.content) {
+            content.extend_from_slice(message);
+        }
     }
-    Ok(kept)
+    content
 }
 
-/// Returns a piece with the entries that `is_kept` selects by their name in line format. `None` if none match.
-pub fn select_by_name(piece: &[u8], is_kept: impl Fn(&[u8]) -> bool) -> Option<Vec<u8>> {
-    let is_kept = |entry: &Entry<'_>| match Item::of_entry(entry.bytes) {
-        Ok(Item::Series(series)) => series.name().is_some_and(|name| is_kept(name.as_bytes())),
-        Ok(Item::Family { name, .. }) => is_kept(name),
-        Err(Malformed) => false,
-    };
-    let kept: Vec<bool> = entries(Sender::of(piece).ok()?.1).ok()?.iter().map(is_kept).collect();
-    select(piece, |number| kept[number]).ok().filter(|_| kept.contains(&true))
+/// Returns a chunk with the entries whose index `is_selected`.
+pub(crate) fn select(chunk: &[u8], is_selected: impl Fn(usize) -> bool) -> Result<Vec<u8>, Malformed> {
+    let (sender, message) = Sender::of(chunk)?;
+
+    let mut selection = sender.head();
+    for (index, entry) in entries(message)?.iter().enumerate() {
+        if is_selected(index) {
+            selection.extend_from_slice(entry.bytes);
+        }
+    }
+    Ok(selection)
+}
+
+/// Returns a chunk with the entries whose name in line format `is_selected`. `None` if none match.
+pub fn select_by_name(chunk: &[u8], is_selected: impl Fn(&[u8]) -> bool) -> Option<Vec<u8>> {
+    let (sender, message) = Sender::of(chunk).ok()?;
+
+    let mut selection = sender.head();
+    let mut has_match = false;
+    for entry in entries(message).ok()? {
+        let is_match = match Item::of_entry(entry.bytes) {
+            Ok(Item::Series(series)) => series.name().is_some_and(|name| is_selected(name.as_bytes())),
+            Ok(Item::Family { name, .. }) => is_selected(name),
+            Err(Malformed) => false,
+        };
+        if is_match {
+            selection.extend_from_slice(entry.bytes);
+            has_match = true;
+        }
+    }
+
+    if has_match { Some(selection) } else { None }
 }

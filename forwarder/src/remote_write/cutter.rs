@@ -1,7 +1,8 @@
-//! Splits the series of one sender into batch-sized pieces.
+//! Splits the series of one sender into batch-sized chunks.
 
 use super::lines::line_bytes_max;
 use super::protobuf::put_bytes;
+use super::schema::{self, short_tag};
 use super::verbatim::Verbatim;
 use super::{Kind, Malformed, Point, Sender, Series, entries};
 use crate::sizes::{BATCH_LINES_MAX, BATCH_RAW_BYTES_MAX};
@@ -23,16 +24,20 @@ impl Piece {
         Self { content, samples: 0, times_ms: None, lines_bytes: 0 }
     }
 
-    /// Reads the sample count and time range of the piece in `content`.
+    /// Reads the sample count and time range of the chunk in `content`.
     pub fn read(content: &[u8]) -> Result<Self, Malformed> {
-        let mut piece = Self::new(Vec::new());
-        for entry in entries(Sender::of(content)?.1)?.iter().filter(|entry| entry.kind != Kind::Note) {
-            piece.count(entry.time_ms);
+        let (_, message) = Sender::of(content)?;
+
+        let mut chunk = Self::new(Vec::new());
+        for entry in entries(message)? {
+            if entry.kind != Kind::Note {
+                chunk.count(entry.time_ms);
+            }
         }
-        Ok(piece)
+        Ok(chunk)
     }
 
-    /// Its metric count, which is the number of samples. A piece with only exemplars or metadata counts as one.
+    /// Its metric count, which is the number of samples. A chunk with only exemplars or metadata counts as one.
     pub fn metrics(&self) -> u32 {
         self.samples.max(1)
     }
@@ -49,7 +54,7 @@ impl Piece {
     }
 }
 
-/// Fills one piece after the other.
+/// Fills one chunk after the other.
 #[derive(Debug)]
 pub struct Cutter {
     head: Vec<u8>,
@@ -59,82 +64,102 @@ pub struct Cutter {
 }
 
 impl Cutter {
-    /// Begins the first piece of `sender`.
+    /// Begins the first chunk of `sender`.
     pub fn new(sender: &Sender) -> Self {
         Self { head: sender.head(), open: Piece::new(sender.head()), full: Vec::new(), entry: Vec::new() }
     }
 
     /// Adds a series whose [name](Series::name) is `name_bytes` long. Returns the samples that are too large for any
-    /// piece.
+    /// chunk.
     pub fn add<'a>(&mut self, series: &Series<'a>, name_bytes: usize) -> Vec<Point<'a>> {
-        let mut too_large = Vec::new();
+        let mut oversized_points = Vec::new();
         for (point, exemplars) in series.entries() {
             self.entry.clear();
-            series.write((point, exemplars), None, &mut self.entry);
+            series.write(point, exemplars, None, &mut self.entry);
+
+            // Only a float sample can be converted to a line.
             let has_line = point.is_some_and(|point| point.float.is_some());
-            match (self.put(if has_line { line_bytes_max(name_bytes) } else { 0 }), point) {
-                (true, Some(point)) => self.open.count(point.time_ms),
-                (false, Some(point)) => too_large.push(*point),
-                (_, None) => {}
+            let line_bytes = if has_line { line_bytes_max(name_bytes) } else { 0 };
+            let was_added = self.put(line_bytes);
+
+            let Some(point) = point else { continue };
+            if was_added {
+                self.open.count(point.time_ms);
+            } else {
+                oversized_points.push(*point);
             }
         }
-        too_large
+        oversized_points
     }
 
-    /// Copies a series from a message that has `left` unread bytes.
-    pub fn add_verbatim(&mut self, series: Verbatim<'_>, left: usize) {
-        if self.make_room(series.field.len(), line_bytes_max(series.name_bytes)) {
-            let content = &mut self.open.content;
-            if content.capacity() - content.len() < series.field.len() {
-                content.reserve_exact(
-                    (series.field.len() + left.max(content.len())).min(BATCH_RAW_BYTES_MAX - content.len()),
-                );
-            }
-            content.extend_from_slice(series.field);
-            self.open.count(series.time_ms);
+    /// Copies a series from a message that has `unread_bytes` more bytes.
+    pub fn add_verbatim(&mut self, series: Verbatim<'_>, unread_bytes: usize) {
+        let entry_bytes = series.field.len();
+        if !self.make_room(entry_bytes, line_bytes_max(series.name_bytes)) {
+            return;
         }
+
+        let content = &mut self.open.content;
+        if content.capacity() - content.len() < entry_bytes {
+            // Reserve space for the rest of the message, or double the size, but never exceed one batch.
+            let growth = entry_bytes + unread_bytes.max(content.len());
+            let max_growth = BATCH_RAW_BYTES_MAX - content.len();
+            content.reserve_exact(growth.min(max_growth));
+        }
+
+        content.extend_from_slice(series.field);
+        self.open.count(series.time_ms);
     }
 
-    /// Whether a completed piece is available.
+    /// Whether a completed chunk is available.
     pub fn has_full(&self) -> bool {
         !self.full.is_empty()
     }
 
-    /// Adds the metadata of a family, unless it is too large for any piece.
+    /// Adds the metadata of a family, unless it is too large for any chunk.
     pub fn add_family(&mut self, bytes: &[u8]) {
         self.entry.clear();
-        put_bytes(3, bytes, &mut self.entry);
+        put_bytes(short_tag(schema::V1_REQUEST_METADATA), bytes, &mut self.entry);
         self.put(0);
     }
 
+    /// Appends the buffered entry to a chunk. Returns false if it is too large for any chunk.
     fn put(&mut self, line_bytes: usize) -> bool {
         let fits = self.make_room(self.entry.len(), line_bytes);
-        self.open.content.extend_from_slice(if fits { &self.entry } else { &[] });
+        if fits {
+            self.open.content.extend_from_slice(&self.entry);
+        }
         fits
     }
 
-    /// Starts a new piece if an entry of size `bytes` does not fit in the open one. Returns false if the entry is too
-    /// large for any piece.
+    /// Starts a new chunk if an entry of size `bytes` does not fit in the open one. Returns false if the entry is too
+    /// large for any chunk.
     fn make_room(&mut self, bytes: usize, line_bytes: usize) -> bool {
         if self.head.len() + bytes > BATCH_RAW_BYTES_MAX {
             return false;
         }
-        let bytes = (self.open.content.len() + bytes).max(self.open.lines_bytes + line_bytes);
-        if bytes > BATCH_RAW_BYTES_MAX || self.open.samples == BATCH_LINES_MAX {
+
+        // A chunk must fit in one batch both as it is and when converted to lines.
+        let encoded_size = self.open.content.len() + bytes;
+        let size_as_lines = self.open.lines_bytes + line_bytes;
+        if encoded_size.max(size_as_lines) > BATCH_RAW_BYTES_MAX || self.open.samples == BATCH_LINES_MAX {
             self.close();
         }
+
         self.open.lines_bytes += line_bytes;
         true
     }
 
-    /// Completes the open piece.
+    /// Completes the open chunk.
     pub fn close(&mut self) {
-        if self.open.content.len() > self.head.len() {
-            self.full.push(std::mem::replace(&mut self.open, Piece::new(self.head.clone())));
+        let has_entries = self.open.content.len() > self.head.len();
+        if has_entries {
+            let chunk = std::mem::replace(&mut self.open, Piece::new(self.head.clone()));
+            self.full.push(chunk);
         }
     }
 
-    /// Removes and returns the completed pieces.
+    /// Removes and returns the completed chunks.
     pub fn take(&mut self) -> Vec<Piece> {
         std::mem::take(&mut self.full)
     }

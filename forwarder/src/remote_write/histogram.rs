@@ -59,17 +59,24 @@ impl Histogram {
             CUSTOM_BUCKETS_SCHEMA => self.has_valid_bounds(),
             schema => EXPONENTIAL_SCHEMAS.contains(&schema) && self.custom_bounds.is_empty(),
         };
-        has_valid_schema
-            && if self.float_count.is_some() { self.has_valid_floats() } else { self.has_valid_integers() }
+        if !has_valid_schema {
+            return false;
+        }
+
+        if self.float_count.is_some() { self.has_valid_floats() } else { self.has_valid_integers() }
     }
 
     fn has_valid_bounds(&self) -> bool {
         let buckets: i64 =
-            self.positive_spans.iter().map(|it| i64::from(it.offset) + i64::from(it.length)).sum();
-        usize::try_from(buckets).is_ok_and(|buckets| buckets <= self.custom_bounds.len() + 1)
-            && self.custom_bounds.iter().chain([&f64::INFINITY]).is_sorted_by(|one, next| one < next)
-            && self.zero_count == 0
-            && self.negative_spans.is_empty()
+            self.positive_spans.iter().map(|span| i64::from(span.offset) + i64::from(span.length)).sum();
+        // The last bucket has an implicit upper bound of infinity.
+        let max_buckets = self.custom_bounds.len() + 1;
+        let has_enough_bounds = usize::try_from(buckets).is_ok_and(|buckets| buckets <= max_buckets);
+
+        let bounds = self.custom_bounds.iter().chain([&f64::INFINITY]);
+        let is_increasing = bounds.is_sorted_by(|lower, upper| lower < upper);
+
+        has_enough_bounds && is_increasing && self.zero_count == 0 && self.negative_spans.is_empty()
     }
 
     /// Float counts need not add up, because of rounding.
@@ -80,28 +87,35 @@ impl Histogram {
     }
 
     fn has_valid_integers(&self) -> bool {
-        let total = add_buckets(self.zero_count, &self.negative_deltas)
-            .and_then(|it| add_buckets(it, &self.positive_deltas));
-        covers(&self.negative_spans, self.negative_deltas.len())
-            && covers(&self.positive_spans, self.positive_deltas.len())
-            // An observation of NaN is counted, but is in no bucket.
-            && total.is_some_and(|total| total == self.count || self.sum.is_nan() && total < self.count)
+        let has_valid_spans = covers(&self.negative_spans, self.negative_deltas.len())
+            && covers(&self.positive_spans, self.positive_deltas.len());
+        if !has_valid_spans {
+            return false;
+        }
+
+        let Some(subtotal) = add_buckets(self.zero_count, &self.negative_deltas) else { return false };
+        let Some(total) = add_buckets(subtotal, &self.positive_deltas) else { return false };
+
+        // An observation of NaN is counted, but is in no bucket.
+        if self.sum.is_nan() { total <= self.count } else { total == self.count }
     }
 }
 
 /// Whether `spans` are in order and describe this many `buckets`.
 fn covers(spans: &[Span], buckets: usize) -> bool {
-    spans.iter().skip(1).all(|it| it.offset >= 0)
-        && spans.iter().map(|it| u64::from(it.length)).sum::<u64>() == buckets as u64
+    let is_ordered = spans.iter().skip(1).all(|span| span.offset >= 0);
+    let total_length: u64 = spans.iter().map(|span| u64::from(span.length)).sum();
+    is_ordered && total_length == buckets as u64
 }
 
 /// Adds delta-encoded bucket counts to `total`. Returns `None` if a count is negative.
-fn add_buckets(total: u64, deltas: &[i64]) -> Option<u64> {
+fn add_buckets(mut total: u64, deltas: &[i64]) -> Option<u64> {
     let mut count = 0_i64;
-    deltas.iter().try_fold(total, |total, delta| {
-        count = count.checked_add(*delta)?;
-        Some(total.wrapping_add(count.try_into().ok()?))
-    })
+    for &delta in deltas {
+        count = count.checked_add(delta)?;
+        total = total.wrapping_add(u64::try_from(count).ok()?);
+    }
+    Some(total)
 }
 
 #[cfg(test)]
@@ -110,23 +124,24 @@ mod tests {
 
     #[test]
     fn buckets_must_agree_with_the_spans_the_schema_and_the_count() {
-        let is_valid = |change: fn(&mut Histogram)| {
-            let positive_spans = vec![Span { offset: 0, length: 2 }];
-            let mut histogram =
-                Histogram { count: 5, positive_spans, positive_deltas: vec![3, -1], ..Histogram::default() };
-            change(&mut histogram);
-            histogram.is_valid()
+        let base = || Histogram {
+            count: 5,
+            positive_spans: vec![Span { offset: 0, length: 2 }],
+            positive_deltas: vec![3, -1],
+            ..Histogram::default()
         };
-        assert!(is_valid(|_| {}));
-        assert!(is_valid(|it| (it.count, it.sum) = (6, f64::NAN)));
-        assert!(is_valid(|it| (it.schema, it.custom_bounds) = (-53, vec![0.5])));
-        assert!(is_valid(|it| (it.float_count, it.positive_counts) = (Some(9.0), vec![1.0, 2.0])));
-        assert!(!is_valid(|it| it.count = 6));
-        assert!(!is_valid(|it| (it.count, it.sum) = (4, f64::NAN)));
-        assert!(!is_valid(|it| it.positive_deltas = vec![6, -7]));
-        assert!(!is_valid(|it| it.positive_deltas = vec![5]));
-        assert!(!is_valid(|it| it.schema = -5));
-        assert!(!is_valid(|it| (it.schema, it.custom_bounds) = (-53, vec![2.0, 1.0])));
-        assert!(!is_valid(|it| it.float_count = Some(5.0)));
+
+        assert!(base().is_valid());
+        assert!(Histogram { count: 6, sum: f64::NAN, ..base() }.is_valid());
+        assert!(Histogram { schema: -53, custom_bounds: vec![0.5], ..base() }.is_valid());
+        assert!(Histogram { float_count: Some(9.0), positive_counts: vec![1.0, 2.0], ..base() }.is_valid());
+
+        assert!(!Histogram { count: 6, ..base() }.is_valid());
+        assert!(!Histogram { count: 4, sum: f64::NAN, ..base() }.is_valid());
+        assert!(!Histogram { positive_deltas: vec![6, -7], ..base() }.is_valid());
+        assert!(!Histogram { positive_deltas: vec![5], ..base() }.is_valid());
+        assert!(!Histogram { schema: -5, ..base() }.is_valid());
+        assert!(!Histogram { schema: -53, custom_bounds: vec![2.0, 1.0], ..base() }.is_valid());
+        assert!(!Histogram { float_count: Some(5.0), ..base() }.is_valid());
     }
 }

@@ -2,7 +2,7 @@
 
 use super::protobuf::{Fields, Malformed};
 use super::verbatim::Verbatim;
-use super::{ENTRIES_BYTES_MAX, MessageError, Series, Version};
+use super::{ENTRIES_BYTES_MAX, MessageError, Series, Version, schema};
 
 /// The maximum number of symbols in a version 2 message.
 const SYMBOLS_MAX: usize = 1 << 19;
@@ -23,13 +23,18 @@ pub enum Item<'a> {
 
 impl<'a> Item<'a> {
     pub(super) fn of_entry(entry: &'a [u8]) -> Result<Self, Malformed> {
-        Message::new(entry, Version::One).and_then(|mut it| it.next_item()).ok().flatten().ok_or(Malformed)
+        let mut message = Message::new(entry, Version::One).map_err(|_| Malformed)?;
+        match message.next_item() {
+            Ok(Some(item)) => Ok(item),
+            Ok(None) | Err(_) => Err(Malformed),
+        }
     }
 
     fn family(bytes: &'a [u8]) -> Result<Self, Malformed> {
-        let (mut fields, mut name) = (Fields(bytes), &[][..]);
+        let mut fields = Fields(bytes);
+        let mut name: &[u8] = &[];
         while let Some((number, value)) = fields.next()? {
-            if number == 2 {
+            if number == schema::V1_METADATA_FAMILY_NAME {
                 name = value.bytes()?;
             }
         }
@@ -40,6 +45,7 @@ impl<'a> Item<'a> {
 /// A message and the current read position.
 #[derive(Debug)]
 pub struct Message<'a> {
+    /// `None` in version 1.
     symbols: Option<Vec<&'a [u8]>>,
     rest: Fields<'a>,
     entries_bytes: usize,
@@ -53,32 +59,36 @@ impl<'a> Message<'a> {
 
     /// Starts parsing. For version 2, first scans for the symbols, because they may come last.
     pub fn new(bytes: &'a [u8], version: Version) -> Result<Self, MessageError> {
-        let (mut symbols, mut fields) = ((version == Version::Two).then(Vec::new), Fields(bytes));
-        while let Some(symbols) = &mut symbols
-            && let Some((number, value)) = fields.next()?
-        {
-            match number {
-                4 if symbols.len() == SYMBOLS_MAX => return Err(MessageError::TooLarge),
-                4 => symbols.push(value.bytes()?),
-                _ => {}
-            }
-        }
+        let symbols = match version {
+            Version::One => None,
+            Version::Two => Some(parse_symbol_table(bytes)?),
+        };
         Ok(Self { symbols, rest: Fields(bytes), entries_bytes: 0 })
     }
 
-    /// Offers the next series to `take`, as long as they can be copied verbatim and it accepts them. It also gets the number
-    /// of unread bytes. Returns the number of accepted series, each of which has one float sample.
-    pub fn copy_while(&mut self, mut take: impl FnMut(Verbatim<'_>, usize) -> bool) -> u64 {
-        let (mut rest, mut copied) = (self.rest.clone(), 0);
-        while self.symbols.is_none()
-            && let Some(series) = Verbatim::read(&mut rest)
-            && take(series, rest.0.len())
-        {
-            self.entries_bytes += series.field.len();
-            self.rest = rest.clone();
-            copied += 1;
+    /// Offers the next series to `accept`, as long as they can be copied verbatim and it returns true. It also gets the
+    /// number of unread bytes. Returns the number of accepted series, each of which has one float sample.
+    pub fn copy_while(&mut self, mut accept: impl FnMut(Verbatim<'_>, usize) -> bool) -> u64 {
+        if self.version() == Version::Two {
+            return 0;
         }
-        copied
+
+        let mut lookahead = self.rest.clone();
+        let mut series_count = 0;
+        while let Some(series) = Verbatim::read(&mut lookahead) {
+            if !accept(series, lookahead.0.len()) {
+                break;
+            }
+
+            self.entries_bytes += series.field.len();
+            self.rest = lookahead.clone();
+            series_count += 1;
+        }
+        series_count
+    }
+
+    fn version(&self) -> Version {
+        if self.symbols.is_some() { Version::Two } else { Version::One }
     }
 
     /// The number of unread bytes.
@@ -89,20 +99,39 @@ impl<'a> Message<'a> {
     /// Reads the next item. `None` at the end.
     pub fn next_item(&mut self) -> Result<Option<Item<'a>>, MessageError> {
         while let Some((number, value)) = self.rest.next()? {
-            match (self.symbols.as_deref(), number) {
-                (symbols @ None, 1) | (symbols @ Some(_), 5) => {
-                    let series = Series::read(value.bytes()?, symbols)?;
+            match (self.version(), number) {
+                (Version::One, schema::V1_REQUEST_SERIES) | (Version::Two, schema::V2_REQUEST_SERIES) => {
+                    let series = Series::read(value.bytes()?, self.symbols.as_deref())?;
                     self.entries_bytes = self.entries_bytes.saturating_add(series.entries_bytes());
                     if self.entries_bytes > ENTRIES_BYTES_MAX {
                         return Err(MessageError::TooLarge);
                     }
                     return Ok(Some(Item::Series(series)));
                 }
-                (None, 3) => return Ok(Some(Item::family(value.bytes()?)?)),
-                (None, 5) | (Some(_), 1) => return Err(MessageError::OtherVersion),
+                (Version::One, schema::V1_REQUEST_METADATA) => {
+                    return Ok(Some(Item::family(value.bytes()?)?));
+                }
+                (Version::One, schema::V2_REQUEST_SERIES) | (Version::Two, schema::V1_REQUEST_SERIES) => {
+                    return Err(MessageError::OtherVersion);
+                }
                 _ => {}
             }
         }
         Ok(None)
     }
+}
+
+fn parse_symbol_table(message: &[u8]) -> Result<Vec<&[u8]>, MessageError> {
+    let mut fields = Fields(message);
+    let mut symbols = Vec::new();
+    while let Some((number, value)) = fields.next()? {
+        if number != schema::V2_REQUEST_SYMBOLS {
+            continue;
+        }
+        if symbols.len() == SYMBOLS_MAX {
+            return Err(MessageError::TooLarge);
+        }
+        symbols.push(value.bytes()?);
+    }
+    Ok(symbols)
 }

@@ -1,6 +1,17 @@
 //! Zero-copy reading and writing of protobuf fields. A generated decoder would build the whole message in memory, where
 //! two bytes of malicious input can expand to a hundred.
 
+/// The low bits of a key are the wire type, and the rest is the field number.
+const WIRE_TYPE_BITS: u32 = 3;
+const WIRE_TYPE_MASK: u8 = 0b111;
+pub(super) const WIRE_TYPE_VARINT: u8 = 0;
+pub(super) const WIRE_TYPE_FIXED64: u8 = 1;
+pub(super) const WIRE_TYPE_BYTES: u8 = 2;
+const WIRE_TYPE_FIXED32: u8 = 5;
+
+/// Set in every byte of a varint except the last. The other seven bits carry the value, least significant first.
+pub(super) const CONTINUATION_BIT: u8 = 0x80;
+
 /// The input is not a protobuf message of the expected type.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("the body is not a valid remote write message")]
@@ -31,23 +42,31 @@ impl<'a> Fields<'a> {
         if self.0.is_empty() {
             return Ok(None);
         }
+
         let key = varint(&mut self.0)?;
-        let value = match key & 7 {
-            0 => Value::Varint(varint(&mut self.0)?),
-            1 => Value::Fixed64(u64::from_le_bytes(self.take(8)?.try_into().map_err(|_| Malformed)?)),
-            2 => {
+        let value = match low_byte(key) & WIRE_TYPE_MASK {
+            WIRE_TYPE_VARINT => Value::Varint(varint(&mut self.0)?),
+            WIRE_TYPE_FIXED64 => {
+                let bytes = self.take(8)?.try_into().map_err(|_| Malformed)?;
+                Value::Fixed64(u64::from_le_bytes(bytes))
+            }
+            WIRE_TYPE_BYTES => {
                 let length = varint(&mut self.0)?;
                 Value::Bytes(self.take(length)?)
             }
-            5 => self.take(4).map(|_| Value::Fixed32)?,
+            WIRE_TYPE_FIXED32 => {
+                self.take(4)?;
+                Value::Fixed32
+            }
             _ => return Err(Malformed),
         };
-        Ok(Some((key >> 3, value)))
+        Ok(Some((key >> WIRE_TYPE_BITS, value)))
     }
 
     #[inline]
-    fn take(&mut self, bytes: u64) -> Result<&'a [u8], Malformed> {
-        self.0.split_off(..usize::try_from(bytes).map_err(|_| Malformed)?).ok_or(Malformed)
+    fn take(&mut self, length: u64) -> Result<&'a [u8], Malformed> {
+        let length = usize::try_from(length).map_err(|_| Malformed)?;
+        self.0.split_off(..length).ok_or(Malformed)
     }
 }
 
@@ -58,18 +77,31 @@ impl<'a> Value<'a> {
     }
 }
 
+/// The one-byte key of a field whose number is below 16.
+#[inline]
+pub(super) const fn field_key(field: u8, wire_type: u8) -> u8 {
+    field << WIRE_TYPE_BITS | wire_type
+}
+
+#[inline]
+fn low_byte(number: u64) -> u8 {
+    number.to_le_bytes()[0]
+}
+
 /// Consumes a varint from the start of `bytes`.
 #[inline]
 pub(crate) fn varint(bytes: &mut &[u8]) -> Result<u64, Malformed> {
-    if let [short @ ..0x80, rest @ ..] = *bytes {
+    // Most varints are a single byte.
+    if let [byte @ ..CONTINUATION_BIT, rest @ ..] = *bytes {
         *bytes = rest;
-        return Ok((*short).into());
+        return Ok(u64::from(*byte));
     }
+
     let mut number = 0;
     for shift in (0..u64::BITS).step_by(7) {
         let byte = *bytes.split_off_first().ok_or(Malformed)?;
-        number |= u64::from(byte & 0x7f) << shift;
-        if byte < 0x80 {
+        number |= u64::from(byte & !CONTINUATION_BIT) << shift;
+        if byte < CONTINUATION_BIT {
             return Ok(number);
         }
     }
@@ -79,17 +111,17 @@ pub(crate) fn varint(bytes: &mut &[u8]) -> Result<u64, Malformed> {
 /// Appends a varint without a key.
 #[inline]
 pub fn put_varint(mut number: u64, out: &mut Vec<u8>) {
-    while number >= 0x80 {
-        out.push(number.to_le_bytes()[0] | 0x80);
+    while number >= u64::from(CONTINUATION_BIT) {
+        out.push(low_byte(number) | CONTINUATION_BIT);
         number >>= 7;
     }
-    out.push(number.to_le_bytes()[0]);
+    out.push(low_byte(number));
 }
 
 /// Appends a varint field, unless it has the default value.
 pub fn put_number(field: u8, number: u64, out: &mut Vec<u8>) {
     if number != 0 {
-        out.push(field << 3);
+        out.push(field_key(field, WIRE_TYPE_VARINT));
         put_varint(number, out);
     }
 }
@@ -97,14 +129,14 @@ pub fn put_number(field: u8, number: u64, out: &mut Vec<u8>) {
 /// Appends a field of eight bytes.
 #[inline]
 pub fn put_fixed64(field: u8, bits: u64, out: &mut Vec<u8>) {
-    out.push(field << 3 | 1);
+    out.push(field_key(field, WIRE_TYPE_FIXED64));
     out.extend(bits.to_le_bytes());
 }
 
 /// Appends a length-delimited field.
 #[inline(always)]
 pub fn put_bytes(field: u8, bytes: &[u8], out: &mut Vec<u8>) {
-    out.push(field << 3 | 2);
+    out.push(field_key(field, WIRE_TYPE_BYTES));
     put_varint(bytes.len() as u64, out);
     out.extend_from_slice(bytes);
 }
@@ -112,18 +144,21 @@ pub fn put_bytes(field: u8, bytes: &[u8], out: &mut Vec<u8>) {
 /// Appends a field with the bytes that `write` appends.
 #[inline]
 pub fn put_nested(field: u8, out: &mut Vec<u8>, write: impl FnOnce(&mut Vec<u8>)) {
-    out.push(field << 3 | 2);
+    out.push(field_key(field, WIRE_TYPE_BYTES));
+
     // Reserve one byte for the length. That is usually enough, so the content rarely has to be shifted.
     out.push(0);
     let start = out.len();
     write(out);
+
     let end = out.len();
-    let length = end - start;
-    out[start - 1] = length.to_le_bytes()[0];
-    if length >= 0x80 {
-        out[start - 1] |= 0x80;
-        put_varint(length as u64 >> 7, out);
-        let further_bytes = out.len() - end;
-        out[start..].rotate_right(further_bytes);
+    let length = (end - start) as u64;
+    out[start - 1] = low_byte(length);
+    if length >= u64::from(CONTINUATION_BIT) {
+        // Append the rest of the length, and rotate it in front of the content.
+        out[start - 1] |= CONTINUATION_BIT;
+        put_varint(length >> 7, out);
+        let extra_length_bytes = out.len() - end;
+        out[start..].rotate_right(extra_length_bytes);
     }
 }

@@ -10,6 +10,15 @@ use super::lines::plain_labels;
 use super::protobuf::{Fields, put_bytes, put_nested, put_number};
 use super::{Item, Malformed, Point, Series};
 
+// The field numbers of `ReadRequest`, `Query` and `LabelMatcher`.
+const REQUEST_QUERIES: u8 = 1;
+const QUERY_START_TIMESTAMP: u8 = 1;
+const QUERY_END_TIMESTAMP: u8 = 2;
+const QUERY_MATCHERS: u8 = 3;
+const MATCHER_TYPE: u8 = 1;
+const MATCHER_NAME: u8 = 2;
+const MATCHER_VALUE: u8 = 3;
+
 /// Prometheus would rewrite an equality matcher that equals an external label, and then read a different series.
 const REGEX_MATCHER: u64 = 2;
 /// The maximum number of labels that a query requires to be absent.
@@ -35,8 +44,10 @@ impl Query {
         times_ms: RangeInclusive<i64>,
     ) -> Result<Self, Malformed> {
         let Item::Series(series) = Item::of_entry(entry)? else { return Err(Malformed) };
-        let labels = match plain_labels(&series.labels).filter(|_| has_plain_names) {
-            Some(plain) => plain.into_iter().map(|(name, value)| (name.into(), value.into())).collect(),
+
+        let sanitized_labels = if has_plain_names { plain_labels(&series.labels) } else { None };
+        let labels = match sanitized_labels {
+            Some(labels) => labels.into_iter().map(|(name, value)| (name.into(), value.into())).collect(),
             None => series.labels.iter().map(|&(name, value)| (name.into(), value.into())).collect(),
         };
         Ok(Self { labels, times_ms })
@@ -47,49 +58,58 @@ impl Query {
     }
 
     /// Appends the query to a `ReadRequest`.
-    pub(crate) fn write(&self, absent: &AbsentLabels, request: &mut Vec<u8>) {
-        put_nested(1, request, |out| {
-            put_number(1, self.times_ms.start().cast_unsigned(), out);
-            put_number(2, self.times_ms.end().cast_unsigned(), out);
+    pub(crate) fn write(&self, absent_labels: &AbsentLabels, request: &mut Vec<u8>) {
+        put_nested(REQUEST_QUERIES, request, |out| {
+            put_number(QUERY_START_TIMESTAMP, self.times_ms.start().cast_unsigned(), out);
+            put_number(QUERY_END_TIMESTAMP, self.times_ms.end().cast_unsigned(), out);
+
             for (name, value) in &self.labels {
-                put_nested(3, out, |matcher| {
-                    put_number(1, REGEX_MATCHER, matcher);
-                    put_bytes(2, name, matcher);
-                    put_bytes(3, &regex_for(value), matcher);
+                put_nested(QUERY_MATCHERS, out, |matcher| {
+                    put_number(MATCHER_TYPE, REGEX_MATCHER, matcher);
+                    put_bytes(MATCHER_NAME, name, matcher);
+                    put_bytes(MATCHER_VALUE, &regex_for(value), matcher);
                 });
             }
-            for name in absent.iter().filter(|name| !self.has(name)) {
-                put_nested(3, out, |matcher| put_bytes(2, name, matcher));
+
+            // The default matcher requires an empty value, which means that the label is absent.
+            for name in absent_labels.iter().filter(|name| !self.has(name)) {
+                put_nested(QUERY_MATCHERS, out, |matcher| put_bytes(MATCHER_NAME, name, matcher));
             }
         });
     }
 
-    /// Reads the next result of a `ReadResponse` to a request with these `absent` labels. If it has only series with
-    /// further labels, their names are added to `doubtful`.
+    /// Reads the next result of a `ReadResponse` to a request with these `absent_labels`. If it has only series with
+    /// extra labels, their names are added to `ambiguous_labels`.
     pub(crate) fn read<'a>(
         &self,
         response: &mut Fields<'a>,
-        absent: &AbsentLabels,
-        doubtful: &mut AbsentLabels,
+        absent_labels: &AbsentLabels,
+        ambiguous_labels: &mut AbsentLabels,
     ) -> Result<Stored<'a>, Malformed> {
-        let mut result = Fields(response.next()?.ok_or(Malformed)?.1.bytes()?);
-        let mut fewest = Vec::new();
+        let (_, result) = response.next()?.ok_or(Malformed)?;
+        let mut result = Fields(result.bytes()?);
+
+        let mut fewest_extra_labels = Vec::new();
         while let Some((_, series)) = result.next()? {
             let Series { labels, mut points, .. } =
                 Series::read(series.bytes()?, None).map_err(|_| Malformed)?;
-            let further = Vec::from_iter(
-                labels.iter().map(|it| it.0).filter(|&it| !self.has(it) && !absent.contains(it)),
-            );
-            if further.is_empty() {
-                points.sort_by_key(|it| it.time_ms);
+            let extra_labels: Vec<_> = labels
+                .iter()
+                .map(|&(name, _)| name)
+                .filter(|&name| !self.has(name) && !absent_labels.contains(name))
+                .collect();
+
+            if extra_labels.is_empty() {
+                points.sort_by_key(|point| point.time_ms);
                 return Ok(Stored(points));
             }
-            if fewest.is_empty() || further.len() < fewest.len() {
-                fewest = further;
+            if fewest_extra_labels.is_empty() || extra_labels.len() < fewest_extra_labels.len() {
+                fewest_extra_labels = extra_labels;
             }
         }
-        if absent.len() + doubtful.len() + fewest.len() <= ABSENT_MAX {
-            doubtful.extend(fewest.into_iter().map(Vec::from));
+
+        if absent_labels.len() + ambiguous_labels.len() + fewest_extra_labels.len() <= ABSENT_MAX {
+            ambiguous_labels.extend(fewest_extra_labels.into_iter().map(Vec::from));
         }
         Ok(Stored(Vec::new()))
     }
@@ -97,23 +117,34 @@ impl Query {
 
 /// A regular expression that matches only `value`.
 fn regex_for(value: &[u8]) -> Vec<u8> {
-    let escape = |&byte| br"\.+*?()|[]{}^$".contains(&byte).then_some(b'\\').into_iter().chain([byte]);
-    value.iter().flat_map(escape).collect()
+    const METACHARACTERS: &[u8] = br"\.+*?()|[]{}^$";
+
+    let mut regex = Vec::with_capacity(value.len());
+    for &byte in value {
+        if METACHARACTERS.contains(&byte) {
+            regex.push(b'\\');
+        }
+        regex.push(byte);
+    }
+    regex
 }
 
 impl Stored<'_> {
     /// The timestamp of the last sample.
     pub(crate) fn latest_ms(&self) -> Option<i64> {
-        self.0.last().map(|it| it.time_ms)
+        self.0.last().map(|point| point.time_ms)
     }
 
     /// Whether there is a sample with the timestamp and value of `entry`.
     pub(crate) fn contains(&self, entry: &[u8]) -> bool {
-        let is_stored = |point: &Point<'_>| {
-            self.0
-                .binary_search_by_key(&point.time_ms, |it| it.time_ms)
-                .is_ok_and(|at| self.0[at].has_value_of(point))
-        };
-        matches!(Item::of_entry(entry), Ok(Item::Series(series)) if series.points.iter().any(is_stored))
+        let Ok(Item::Series(series)) = Item::of_entry(entry) else { return false };
+        series.points.iter().any(|point| self.contains_point(point))
+    }
+
+    fn contains_point(&self, point: &Point<'_>) -> bool {
+        match self.0.binary_search_by_key(&point.time_ms, |stored_point| stored_point.time_ms) {
+            Ok(index) => self.0[index].has_value_of(point),
+            Err(_) => false,
+        }
     }
 }

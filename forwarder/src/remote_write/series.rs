@@ -8,6 +8,7 @@ use super::histogram::Histogram;
 use super::protobuf::{
     Fields, Malformed, Value, put_bytes, put_fixed64, put_nested, put_number, put_varint, varint,
 };
+use super::schema::{self, short_tag};
 
 /// The label that holds the name of a series.
 pub const NAME: &[u8] = b"__name__";
@@ -15,6 +16,10 @@ pub const NAME: &[u8] = b"__name__";
 const PARTS_MAX: usize = 1 << 18;
 /// The maximum number of exemplars per entry.
 const EXEMPLARS_MAX: usize = 64;
+/// The approximate size of an entry without its labels and metadata texts.
+const ENTRY_OVERHEAD_BYTES: usize = 32;
+/// The approximate size of a label without its name and value.
+const LABEL_OVERHEAD_BYTES: usize = 2;
 
 /// The name and the value of a label.
 pub type Label<'a> = (&'a [u8], &'a [u8]);
@@ -61,36 +66,84 @@ pub(super) struct Metadata<'a> {
     unit: &'a [u8],
 }
 
+/// The field numbers that differ between the protocol versions.
+struct VersionedFieldNumbers {
+    series: u64,
+    histograms: u64,
+    exemplars: u64,
+}
+
+const V1_FIELDS: VersionedFieldNumbers = VersionedFieldNumbers {
+    series: schema::V1_REQUEST_SERIES,
+    histograms: schema::V1_SERIES_HISTOGRAMS,
+    exemplars: schema::V1_SERIES_EXEMPLARS,
+};
+const V2_FIELDS: VersionedFieldNumbers = VersionedFieldNumbers {
+    series: schema::V2_REQUEST_SERIES,
+    histograms: schema::V2_SERIES_HISTOGRAMS,
+    exemplars: schema::V2_SERIES_EXEMPLARS,
+};
+
+/// Counts down the labels, samples and exemplars that one series may still have.
+struct SeriesElementBudget {
+    remaining: usize,
+}
+
+impl SeriesElementBudget {
+    fn spend_one(&mut self) -> Result<(), MessageError> {
+        self.remaining = self.remaining.checked_sub(1).ok_or(MessageError::TooLarge)?;
+        Ok(())
+    }
+}
+
 impl<'a> Point<'a> {
     /// Whether a database can store it. Only a native histogram can be invalid.
     pub fn is_valid(&self) -> bool {
-        self.float.is_some() || Histogram::read(self.bytes).is_some_and(|it| it.is_valid())
+        self.float.is_some() || Histogram::read(self.bytes).is_some_and(|histogram| histogram.is_valid())
     }
 
     /// Whether `other` has the same value. Prometheus may change the buckets of a histogram, so only its sum and count
     /// are compared.
     pub(super) fn has_value_of(&self, other: &Point<'_>) -> bool {
-        let value = |it: &Point<'_>| match it.float {
+        let Some([sum, count]) = self.sum_and_count() else { return false };
+        let Some([other_sum, other_count]) = other.sum_and_count() else { return false };
+
+        if sum.is_nan() {
+            return sum.to_bits() == other_sum.to_bits();
+        }
+        sum == other_sum && count == other_count
+    }
+
+    /// A float has its value as the sum, and a count of 0. `None` for a malformed histogram.
+    fn sum_and_count(&self) -> Option<[f64; 2]> {
+        match self.float {
             Some(bits) => Some([f64::from_bits(bits), 0.0]),
-            None => Histogram::read(it.bytes).map(|it| it.sum_and_count()),
-        };
-        value(self).zip(value(other)).is_some_and(|(own, other)| {
-            own == other || own[0].is_nan() && own[0].to_bits() == other[0].to_bits()
-        })
+            None => Some(Histogram::read(self.bytes)?.sum_and_count()),
+        }
     }
 
     #[inline]
-    pub(super) fn read(is_histogram: bool, bytes: &'a [u8]) -> Result<Self, Malformed> {
-        let mut point = Self { float: (!is_histogram).then_some(0), time_ms: 0, bytes };
+    pub(super) fn parse_float(bytes: &'a [u8]) -> Result<Self, Malformed> {
+        let mut point = Self { float: Some(0), time_ms: 0, bytes };
         let mut fields = Fields(bytes);
         while let Some(field) = fields.next()? {
-            match (is_histogram, field) {
-                (false, (1, Value::Fixed64(bits))) => point.float = Some(bits),
-                (false, (2, Value::Varint(ms))) | (true, (15, Value::Varint(ms))) => {
-                    point.time_ms = ms.cast_signed()
-                }
-                (false, (1 | 2, _)) => return Err(Malformed),
+            match field {
+                (schema::SAMPLE_VALUE, Value::Fixed64(bits)) => point.float = Some(bits),
+                (schema::SAMPLE_TIMESTAMP, Value::Varint(ms)) => point.time_ms = ms.cast_signed(),
+                (schema::SAMPLE_VALUE | schema::SAMPLE_TIMESTAMP, _) => return Err(Malformed),
                 _ => {}
+            }
+        }
+        Ok(point)
+    }
+
+    #[inline]
+    pub(super) fn parse_histogram(bytes: &'a [u8]) -> Result<Self, Malformed> {
+        let mut point = Self { float: None, time_ms: 0, bytes };
+        let mut fields = Fields(bytes);
+        while let Some(field) = fields.next()? {
+            if let (schema::HISTOGRAM_TIMESTAMP, Value::Varint(ms)) = field {
+                point.time_ms = ms.cast_signed();
             }
         }
         Ok(point)
@@ -99,21 +152,28 @@ impl<'a> Point<'a> {
 
 impl<'a> Series<'a> {
     pub(super) fn read(bytes: &'a [u8], symbols: Symbols<'_, 'a>) -> Result<Self, MessageError> {
-        let (mut series, mut room) = (Self::default(), PARTS_MAX);
-        let (histogram, exemplar) = if symbols.is_some() { (3, 4) } else { (4, 3) };
-        series.labels = read_labels(bytes, symbols, &mut room, |number, value, room| {
+        let field_numbers = if symbols.is_some() { V2_FIELDS } else { V1_FIELDS };
+        let mut budget = SeriesElementBudget { remaining: PARTS_MAX };
+
+        let mut series = Self::default();
+        series.labels = read_labels(bytes, symbols, &mut budget, |number, value, budget| {
             match (number, value) {
-                (2, value) => series.points.push(Point::read(false, value.bytes()?)?),
-                (_, value) if number == histogram => series.points.push(Point::read(true, value.bytes()?)?),
-                (_, value) if number == exemplar => {
-                    series.exemplars.push(Exemplar::read(value.bytes()?, symbols, room)?);
+                (schema::SERIES_SAMPLES, _) => series.points.push(Point::parse_float(value.bytes()?)?),
+                _ if number == field_numbers.histograms => {
+                    series.points.push(Point::parse_histogram(value.bytes()?)?);
                 }
-                (5, Value::Bytes(bytes)) => series.metadata = Metadata::read(bytes, symbols)?,
-                (6, Value::Varint(ms)) => series.start_ms = ms,
+                _ if number == field_numbers.exemplars => {
+                    series.exemplars.push(Exemplar::read(value.bytes()?, symbols, budget)?);
+                }
+                (schema::SERIES_METADATA, Value::Bytes(bytes)) => {
+                    series.metadata = Metadata::read(bytes, symbols)?;
+                }
+                (schema::SERIES_START_TIMESTAMP, Value::Varint(ms)) => series.start_ms = ms,
                 _ => {}
             }
             Ok(())
         })?;
+
         series.labels.retain(|(_, value)| !value.is_empty());
         series.labels.sort_unstable();
         Ok(series)
@@ -122,8 +182,11 @@ impl<'a> Series<'a> {
     /// Sets and removes labels.
     pub fn retag(&mut self, edits: &'a TagEdits) {
         self.labels.retain(|(label, _)| !edits.replaces(label));
-        let set = edits.labels().iter().filter(|(_, value)| !value.is_empty());
-        self.labels.extend(set.map(|(label, value)| (label.as_bytes(), value.as_bytes())));
+        for (label, value) in edits.labels() {
+            if !value.is_empty() {
+                self.labels.push((label.as_bytes(), value.as_bytes()));
+            }
+        }
         self.labels.sort_unstable();
     }
 
@@ -135,42 +198,61 @@ impl<'a> Series<'a> {
     /// Its name in line format, with one tag per label. `None` if every Prometheus version would reject the labels, or
     /// a database could mistake a label for the metric name.
     pub fn name(&self) -> Option<String> {
-        let has_twice = self.labels.windows(2).any(|pair| pair[0].0 == pair[1].0);
-        let text = |bytes| str::from_utf8(bytes).ok().filter(|text| !text.is_empty());
-        let (_, name) = self.labels.iter().find(|(label, _)| *label == NAME).filter(|_| !has_twice)?;
-        let others = self.labels.iter().filter(|(label, _)| *label != NAME);
-        let others: Option<Vec<_>> = others
-            .map(|(label, value)| text(label).filter(|it| !is_like_name(it)).zip(text(value)))
-            .collect();
-        let mut tagged = String::with_capacity(256);
-        write_series(text(name)?, &others?, &mut tagged);
-        Some(tagged)
+        let has_duplicate_label = self.labels.windows(2).any(|pair| pair[0].0 == pair[1].0);
+        if has_duplicate_label {
+            return None;
+        }
+
+        let mut metric_name = None;
+        let mut tags = Vec::new();
+        for &(label, value) in &self.labels {
+            let value = non_empty_str(value)?;
+            if label == NAME {
+                metric_name = Some(value);
+                continue;
+            }
+
+            let label = non_empty_str(label)?;
+            if is_like_name(label) {
+                return None;
+            }
+            tags.push((label, value));
+        }
+
+        let mut tagged_name = String::with_capacity(256);
+        write_series(metric_name?, &tags, &mut tagged_name);
+        Some(tagged_name)
     }
 
     /// The approximate size of its entries in bytes.
     pub(super) fn entries_bytes(&self) -> usize {
-        let texts = |labels: &[Label<'_>]| {
-            labels.iter().map(|(name, value)| name.len() + value.len() + 2).sum::<usize>()
-        };
-        let each = texts(&self.labels) + self.metadata.map_or(0, |it| it.help.len() + it.unit.len()) + 32;
-        let exemplars: usize = self.exemplars.iter().map(|it| texts(&it.labels)).sum();
-        each.saturating_mul(self.points.len().max(1) + self.exemplars.len() / EXEMPLARS_MAX)
-            .saturating_add(exemplars)
+        // Every entry repeats the labels and the metadata.
+        let metadata_bytes = self.metadata.map_or(0, |metadata| metadata.help.len() + metadata.unit.len());
+        let bytes_per_entry = estimate_label_bytes(&self.labels) + metadata_bytes + ENTRY_OVERHEAD_BYTES;
+        let entry_count = self.points.len().max(1) + self.exemplars.len() / EXEMPLARS_MAX;
+
+        let exemplar_bytes: usize =
+            self.exemplars.iter().map(|exemplar| estimate_label_bytes(&exemplar.labels)).sum();
+        bytes_per_entry.saturating_mul(entry_count).saturating_add(exemplar_bytes)
     }
 
     /// The sample and the exemplars of each of its entries. Exemplars stay with the last sample as far as they fit.
     pub(super) fn entries(&self) -> impl Iterator<Item = (Option<&Point<'a>>, &[Exemplar<'a>])> {
-        let (first, more) = self.exemplars.split_at(self.exemplars.len().min(EXEMPLARS_MAX));
-        let (last, earlier) =
-            self.points.split_last().map_or((None, &[][..]), |(last, rest)| (Some(last), rest));
-        let has_last = last.is_some() || !first.is_empty();
-        let earlier = earlier.iter().map(|point| (Some(point), &[][..]));
-        earlier
-            .chain(has_last.then_some((last, first)))
-            .chain(more.chunks(EXEMPLARS_MAX).map(|some| (None, some)))
+        let (attached_exemplars, excess_exemplars) =
+            self.exemplars.split_at(self.exemplars.len().min(EXEMPLARS_MAX));
+        let earlier_points = &self.points[..self.points.len().saturating_sub(1)];
+
+        let sample_entries = earlier_points.iter().map(|point| (Some(point), &[][..]));
+        let combined_entry = match self.points.last() {
+            None if attached_exemplars.is_empty() => None,
+            last_point => Some((last_point, attached_exemplars)),
+        };
+        let exemplar_entries = excess_exemplars.chunks(EXEMPLARS_MAX).map(|exemplars| (None, exemplars));
+
+        sample_entries.chain(combined_entry).chain(exemplar_entries)
     }
 
-    /// Appends the unique key of the series: its labels, encoded as in a piece.
+    /// Appends the unique key of the series: its labels, encoded as in a chunk.
     pub fn write_key(&self, out: &mut Vec<u8>) {
         write_labels(&self.labels, &mut None, out);
     }
@@ -178,131 +260,196 @@ impl<'a> Series<'a> {
     /// Appends the series with one `point` at most.
     pub(super) fn write(
         &self,
-        (point, exemplars): (Option<&Point<'_>>, &[Exemplar<'_>]),
-        mut symbol: Numbering<'_>,
+        point: Option<&Point<'_>>,
+        exemplars: &[Exemplar<'_>],
+        mut interner: Numbering<'_>,
         out: &mut Vec<u8>,
     ) {
-        let (series, histogram, exemplar) = if symbol.is_some() { (5, 3, 4) } else { (1, 4, 3) };
-        put_nested(series, out, |out| {
-            write_labels(&self.labels, &mut symbol, out);
+        let field_numbers = if interner.is_some() { V2_FIELDS } else { V1_FIELDS };
+
+        put_nested(short_tag(field_numbers.series), out, |out| {
+            write_labels(&self.labels, &mut interner, out);
+
             if let Some(point) = point {
-                put_bytes(if point.float.is_some() { 2 } else { histogram }, point.bytes, out);
+                let number =
+                    if point.float.is_some() { schema::SERIES_SAMPLES } else { field_numbers.histograms };
+                put_bytes(short_tag(number), point.bytes, out);
             }
-            for Exemplar { labels, bits, time_ms } in exemplars {
-                put_nested(exemplar, out, |out| {
-                    write_labels(labels, &mut symbol, out);
-                    put_fixed64(2, *bits, out);
-                    put_number(3, *time_ms, out);
+            for exemplar in exemplars {
+                put_nested(short_tag(field_numbers.exemplars), out, |out| {
+                    exemplar.encode(&mut interner, out)
                 });
             }
+
             if let Some(metadata) = self.metadata {
-                put_nested(5, out, |out| metadata.write(&mut symbol, out));
+                put_nested(short_tag(schema::SERIES_METADATA), out, |out| metadata.write(&mut interner, out));
             }
-            put_number(6, self.start_ms, out);
+            put_number(short_tag(schema::SERIES_START_TIMESTAMP), self.start_ms, out);
         });
     }
 }
 
 impl<'a> Exemplar<'a> {
-    fn read(bytes: &'a [u8], symbols: Symbols<'_, 'a>, room: &mut usize) -> Result<Self, MessageError> {
-        let (mut bits, mut time_ms) = (0, 0);
-        let labels = read_labels(bytes, symbols, room, |number, value, _| {
+    fn read(
+        bytes: &'a [u8],
+        symbols: Symbols<'_, 'a>,
+        budget: &mut SeriesElementBudget,
+    ) -> Result<Self, MessageError> {
+        let mut exemplar = Self::default();
+        exemplar.labels = read_labels(bytes, symbols, budget, |number, value, _| {
             match (number, value) {
-                (2, Value::Fixed64(found)) => bits = found,
-                (3, Value::Varint(found)) => time_ms = found,
+                (schema::EXEMPLAR_VALUE, Value::Fixed64(bits)) => exemplar.bits = bits,
+                (schema::EXEMPLAR_TIMESTAMP, Value::Varint(ms)) => exemplar.time_ms = ms,
                 _ => {}
             }
             Ok(())
         })?;
-        Ok(Self { labels, bits, time_ms })
+        Ok(exemplar)
+    }
+
+    fn encode(&self, interner: &mut Numbering<'_>, out: &mut Vec<u8>) {
+        write_labels(&self.labels, interner, out);
+        put_fixed64(short_tag(schema::EXEMPLAR_VALUE), self.bits, out);
+        put_number(short_tag(schema::EXEMPLAR_TIMESTAMP), self.time_ms, out);
     }
 }
 
 impl<'a> Metadata<'a> {
     /// Returns `None` if the metadata is empty.
     fn read(bytes: &'a [u8], symbols: Symbols<'_, 'a>) -> Result<Option<Self>, Malformed> {
-        let (mut metadata, mut fields) = (Self::default(), Fields(bytes));
-        while let Some(field) = fields.next()? {
-            match (field, symbols) {
-                ((1, Value::Varint(kind)), _) => metadata.kind = kind,
-                ((3, Value::Varint(number)), Some(symbols)) => metadata.help = symbol(symbols, number)?,
-                ((4, Value::Varint(number)), Some(symbols)) => metadata.unit = symbol(symbols, number)?,
-                ((4, Value::Bytes(help)), None) => metadata.help = help,
-                ((5, Value::Bytes(unit)), None) => metadata.unit = unit,
+        let mut metadata = Self::default();
+        let mut fields = Fields(bytes);
+        while let Some((number, value)) = fields.next()? {
+            match (number, value, symbols) {
+                (schema::METADATA_TYPE, Value::Varint(kind), _) => metadata.kind = kind,
+                (schema::V1_METADATA_HELP, Value::Bytes(help), None) => metadata.help = help,
+                (schema::V1_METADATA_UNIT, Value::Bytes(unit), None) => metadata.unit = unit,
+                (schema::V2_METADATA_HELP, Value::Varint(index), Some(symbols)) => {
+                    metadata.help = symbol(symbols, index)?;
+                }
+                (schema::V2_METADATA_UNIT, Value::Varint(index), Some(symbols)) => {
+                    metadata.unit = symbol(symbols, index)?;
+                }
                 _ => {}
             }
         }
-        Ok(Some(metadata).filter(|it| *it != Self::default()))
+
+        if metadata == Self::default() {
+            return Ok(None);
+        }
+        Ok(Some(metadata))
     }
 
-    pub(super) fn write(self, symbol: &mut Numbering<'_>, out: &mut Vec<u8>) {
-        put_number(1, self.kind, out);
-        for (field, text) in [(3, self.help), (4, self.unit)] {
-            match symbol {
-                Some(symbol) => put_number(field, symbol(text), out),
-                None => put_bytes(field + 1, text, out),
-            }
+    pub(super) fn write(self, interner: &mut Numbering<'_>, out: &mut Vec<u8>) {
+        put_number(short_tag(schema::METADATA_TYPE), self.kind, out);
+
+        if let Some(intern) = interner {
+            put_number(short_tag(schema::V2_METADATA_HELP), intern(self.help), out);
+            put_number(short_tag(schema::V2_METADATA_UNIT), intern(self.unit), out);
+        } else {
+            put_bytes(short_tag(schema::V1_METADATA_HELP), self.help, out);
+            put_bytes(short_tag(schema::V1_METADATA_UNIT), self.unit, out);
         }
     }
 }
 
-/// Reads the labels of a series or an exemplar, and passes the remaining fields to `other`. Each label and field counts
-/// against the budget `room`.
+/// Collects labels. Version 2 sends them as symbols that alternate between name and value.
+struct LabelCollector<'a> {
+    labels: Vec<Label<'a>>,
+    /// A name whose value is the next symbol.
+    pending_name: Option<&'a [u8]>,
+}
+
+impl<'a> LabelCollector<'a> {
+    fn push_symbol(&mut self, text: &'a [u8]) {
+        match self.pending_name.take() {
+            Some(name) => self.labels.push((name, text)),
+            None => self.pending_name = Some(text),
+        }
+    }
+}
+
+/// Reads the labels of a series or an exemplar, and passes the remaining fields to `on_other_field`. Each label and
+/// field counts against `budget`.
 fn read_labels<'a>(
     bytes: &'a [u8],
     symbols: Symbols<'_, 'a>,
-    room: &mut usize,
-    mut other: impl FnMut(u64, Value<'a>, &mut usize) -> Result<(), MessageError>,
+    budget: &mut SeriesElementBudget,
+    mut on_other_field: impl FnMut(u64, Value<'a>, &mut SeriesElementBudget) -> Result<(), MessageError>,
 ) -> Result<Vec<Label<'a>>, MessageError> {
-    let take = |room: &mut usize| room.checked_sub(1).map(|left| *room = left).ok_or(MessageError::TooLarge);
-    let (mut fields, mut labels, mut name) = (Fields(bytes), Vec::with_capacity(8), None);
-    let mut refer = |text, labels: &mut Vec<_>| match name.take() {
-        Some(name) => labels.push((name, text)),
-        None => name = Some(text),
-    };
+    let mut collector = LabelCollector { labels: Vec::with_capacity(8), pending_name: None };
+    let mut fields = Fields(bytes);
     while let Some((number, value)) = fields.next()? {
-        take(room)?;
-        match (number, value, symbols) {
-            (1, value, None) => labels.push(read_label(value.bytes()?)?),
-            (1, Value::Varint(number), Some(symbols)) => refer(symbol(symbols, number)?, &mut labels),
-            (1, value, Some(symbols)) => {
-                let mut packed = value.bytes()?;
-                while !packed.is_empty() {
-                    take(room)?;
-                    refer(symbol(symbols, varint(&mut packed)?)?, &mut labels);
+        budget.spend_one()?;
+        if number != schema::LABELS {
+            on_other_field(number, value, budget)?;
+            continue;
+        }
+
+        match (symbols, value) {
+            (None, _) => collector.labels.push(read_label(value.bytes()?)?),
+            (Some(symbols), Value::Varint(index)) => collector.push_symbol(symbol(symbols, index)?),
+            (Some(symbols), _) => {
+                let mut packed_indices = value.bytes()?;
+                while !packed_indices.is_empty() {
+                    budget.spend_one()?;
+                    let index = varint(&mut packed_indices)?;
+                    collector.push_symbol(symbol(symbols, index)?);
                 }
             }
-            _ => other(number, value, room)?,
         }
     }
-    if name.is_none() { Ok(labels) } else { Err(Malformed.into()) }
+
+    if collector.pending_name.is_some() {
+        return Err(Malformed.into());
+    }
+    Ok(collector.labels)
 }
 
 fn read_label(bytes: &[u8]) -> Result<Label<'_>, Malformed> {
-    let (mut fields, mut label) = (Fields(bytes), (&[][..], &[][..]));
-    while let Some((number, value)) = fields.next()? {
+    let mut name: &[u8] = &[];
+    let mut value: &[u8] = &[];
+
+    let mut fields = Fields(bytes);
+    while let Some((number, content)) = fields.next()? {
         match number {
-            1 => label.0 = value.bytes()?,
-            2 => label.1 = value.bytes()?,
+            schema::V1_LABEL_NAME => name = content.bytes()?,
+            schema::V1_LABEL_VALUE => value = content.bytes()?,
             _ => {}
         }
     }
-    Ok(label)
+    Ok((name, value))
 }
 
-fn symbol<'a>(symbols: &[&'a [u8]], number: u64) -> Result<&'a [u8], Malformed> {
-    usize::try_from(number).ok().and_then(|number| symbols.get(number).copied()).ok_or(Malformed)
+fn symbol<'a>(symbols: &[&'a [u8]], index: u64) -> Result<&'a [u8], Malformed> {
+    let index = usize::try_from(index).map_err(|_| Malformed)?;
+    symbols.get(index).copied().ok_or(Malformed)
 }
 
-pub(super) fn write_labels(labels: &[Label<'_>], symbol: &mut Numbering<'_>, out: &mut Vec<u8>) {
-    if let Some(symbol) = symbol {
-        let texts = labels.iter().flat_map(|&(name, value)| [name, value]);
-        return put_nested(1, out, |out| texts.for_each(|text| put_varint(symbol(text), out)));
+fn non_empty_str(bytes: &[u8]) -> Option<&str> {
+    str::from_utf8(bytes).ok().filter(|text| !text.is_empty())
+}
+
+fn estimate_label_bytes(labels: &[Label<'_>]) -> usize {
+    labels.iter().map(|(name, value)| name.len() + value.len() + LABEL_OVERHEAD_BYTES).sum()
+}
+
+pub(super) fn write_labels(labels: &[Label<'_>], interner: &mut Numbering<'_>, out: &mut Vec<u8>) {
+    if let Some(intern) = interner {
+        // Version 2 has one packed list of symbol indices.
+        put_nested(short_tag(schema::LABELS), out, |out| {
+            for (name, value) in labels {
+                put_varint(intern(name), out);
+                put_varint(intern(value), out);
+            }
+        });
+        return;
     }
+
     for (name, value) in labels {
-        put_nested(1, out, |out| {
-            put_bytes(1, name, out);
-            put_bytes(2, value, out);
+        put_nested(short_tag(schema::LABELS), out, |out| {
+            put_bytes(short_tag(schema::V1_LABEL_NAME), name, out);
+            put_bytes(short_tag(schema::V1_LABEL_VALUE), value, out);
         });
     }
 }

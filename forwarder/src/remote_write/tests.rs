@@ -1,4 +1,4 @@
-//! Round-trip tests from messages of both versions to pieces and back.
+//! Round-trip tests from messages of both versions to chunks and back.
 
 use proptest::prelude::*;
 use topology::model::LabelTemplate;
@@ -46,23 +46,30 @@ fn cut(message: &[u8], version: Version) -> Result<Vec<Piece>, MessageError> {
     let mut cutter = Cutter::new(&Sender { is_version_2: version == Version::Two, ..Sender::default() });
     for item in items(message, version)? {
         match item {
-            Item::Series(series) => drop(series.name().map(|name| cutter.add(&series, name.len()))),
+            Item::Series(series) => {
+                if let Some(name) = series.name() {
+                    cutter.add(&series, name.len());
+                }
+            }
             Item::Family { bytes, .. } => cutter.add_family(bytes),
         }
     }
+
     cutter.close();
     Ok(cutter.take())
 }
 
-/// The message that a database gets for a piece.
-fn written(piece: &[u8], version: Version, has_plain_names: bool) -> Vec<u8> {
-    let (sender, message) = Sender::of(piece).unwrap();
+/// The message that a database gets for a chunk.
+fn written(chunk: &[u8], version: Version, has_plain_names: bool) -> Vec<u8> {
+    let (sender, message) = Sender::of(chunk).unwrap();
     let mut writer = Writer::new(&sender, version, has_plain_names);
-    entries(message).unwrap().iter().for_each(|entry| writer.add(entry.bytes).unwrap());
+    for entry in entries(message).unwrap() {
+        writer.add(entry.bytes).unwrap();
+    }
     snap::raw::Decoder::new().decompress_vec(&writer.finish()).unwrap()
 }
 
-/// A piece with a native histogram and a float, in separate series.
+/// A chunk with a native histogram and a float, in separate series.
 pub(crate) fn piece(sender: &Sender) -> Vec<u8> {
     let message =
         [series(&[(NAME, b"h")], &histogram(4, TIME_MS)), series(&[(NAME, b"f")], &sample(1.5, TIME_MS))];
@@ -72,68 +79,80 @@ pub(crate) fn piece(sender: &Sender) -> Vec<u8> {
 /// One series in both versions: two floats, a histogram, an exemplar and metadata.
 fn both_versions() -> [Vec<u8>; 2] {
     let samples = [sample(1.5, TIME_MS), sample(1e300, TIME_MS + 999)].concat();
+
     let labels: [Label<'_>; 4] = [(b"b", b"2"), (b"empty", b""), (NAME, b"up"), (b"A", b"2")];
     let rest = [samples.clone(), field(3, &label_fields(&[(b"b", b"up")])), histogram(4, TIME_MS + 2000)];
     let family = [field(2, b"up"), vec![8, 1], field(4, b"A"), field(5, b"")].concat();
-    let one = [series(&labels, &rest.concat()), field(3, &family)].concat();
+    let v1 = [series(&labels, &rest.concat()), field(3, &family)].concat();
+
     let rest =
         [samples, field(4, &field(1, &[4, 2])), histogram(3, TIME_MS + 2000), field(5, &[8, 1, 24, 3])];
     let symbols = ["", "__name__", "up", "A", "b", "2", "empty"].map(|symbol| field(4, symbol.as_bytes()));
-    let two = [field(5, &[field(1, &[4, 5, 6, 0, 1, 2, 3, 5]), rest.concat()].concat()), symbols.concat()];
-    [one, two.concat()]
+    let v2 = [field(5, &[field(1, &[4, 5, 6, 0, 1, 2, 3, 5]), rest.concat()].concat()), symbols.concat()];
+
+    [v1, v2.concat()]
 }
 
 #[test]
 fn both_versions_give_the_same_lines() {
-    let [one, two] = both_versions();
-    for (bytes, version, other, metadata) in
-        [(one, Version::One, Version::Two, 1), (two, Version::Two, Version::One, 3)]
+    let [v1, v2] = both_versions();
+    for (bytes, version, other_version, metadata) in
+        [(v1, Version::One, Version::Two, 1), (v2, Version::Two, Version::One, 3)]
     {
-        let [piece] = &cut(&bytes, version).unwrap()[..] else { panic!() };
-        let (lines, left_out) = to_lines(&piece.content).unwrap();
+        let [chunk] = &cut(&bytes, version).unwrap()[..] else { panic!() };
+        let (lines, omitted) = to_lines(&chunk.content).unwrap();
+
         assert_eq!(lines, b"up;A=2;b=2 1.5 1700000000.001\nup;A=2;b=2 1e300 1700000001.000\n");
-        assert_eq!(left_out, LeftOut { histograms: 1, exemplars: 1, metadata, long_samples: 0 });
-        assert_eq!((piece.metrics(), piece.timestamps()), (3, Some((1_700_000_000, 1_700_000_002))));
-        assert_eq!(cut(&bytes, other), Err(MessageError::OtherVersion));
+        assert_eq!(omitted, LeftOut { histograms: 1, exemplars: 1, metadata, long_samples: 0 });
+        assert_eq!(chunk.metrics(), 3);
+        assert_eq!(chunk.timestamps(), Some((1_700_000_000, 1_700_000_002)));
+        assert_eq!(cut(&bytes, other_version), Err(MessageError::OtherVersion));
     }
 }
 
 #[test]
 fn a_database_gets_everything_in_either_version() {
-    let [one, two] = both_versions();
-    let piece = |bytes: &[u8], version| cut(bytes, version).unwrap().remove(0).content;
-    let (one, two) = (piece(&one, Version::One), piece(&two, Version::Two));
-    assert_eq!(piece(&written(&one, Version::One, false), Version::One), one);
-    assert_eq!(piece(&written(&two, Version::Two, false), Version::Two), two);
-    assert_eq!(piece(&written(&two, Version::One, false), Version::One), one);
+    let [v1_message, v2_message] = both_versions();
+    let to_chunk = |bytes: &[u8], version| cut(bytes, version).unwrap().remove(0).content;
+    let v1_chunk = to_chunk(&v1_message, Version::One);
+    let v2_chunk = to_chunk(&v2_message, Version::Two);
+
+    assert_eq!(to_chunk(&written(&v1_chunk, Version::One, false), Version::One), v1_chunk);
+    assert_eq!(to_chunk(&written(&v2_chunk, Version::Two, false), Version::Two), v2_chunk);
+    assert_eq!(to_chunk(&written(&v2_chunk, Version::One, false), Version::One), v1_chunk);
 }
 
 #[test]
 fn a_piece_and_its_lines_both_fit_into_a_batch() {
     // A space expands to four bytes in a line.
     for (value, samples) in [(&[b'x'; 5][..], 2500), (&[b' '; 500], 100), (&[b'x'; 9000], 30)] {
-        let pieces = cut(
-            &series(&[(NAME, b"a"), (b"b", value)], &sample(-f64::MAX, TIME_MS).repeat(samples)),
-            Version::One,
-        );
-        let pieces = pieces.unwrap();
-        assert_eq!(pieces.iter().map(Piece::metrics).sum::<u32>() as usize, samples);
-        for piece in pieces {
-            assert!(
-                piece.content.len().max(to_lines(&piece.content).unwrap().0.len()) <= BATCH_RAW_BYTES_MAX
-            );
-            assert_eq!(cut(Sender::of(&piece.content).unwrap().1, Version::One).unwrap(), [piece]);
+        let message = series(&[(NAME, b"a"), (b"b", value)], &sample(-f64::MAX, TIME_MS).repeat(samples));
+
+        let chunks = cut(&message, Version::One).unwrap();
+
+        assert_eq!(chunks.iter().map(Piece::metrics).sum::<u32>() as usize, samples);
+        for chunk in chunks {
+            let (lines, _) = to_lines(&chunk.content).unwrap();
+            assert!(chunk.content.len() <= BATCH_RAW_BYTES_MAX);
+            assert!(lines.len() <= BATCH_RAW_BYTES_MAX);
+
+            let (_, chunk_message) = Sender::of(&chunk.content).unwrap();
+            assert_eq!(cut(chunk_message, Version::One).unwrap(), [chunk]);
         }
     }
 }
 
 #[test]
 fn a_small_message_may_not_stand_for_too_many_entries() {
-    let too_large = |bytes: &[u8], version| assert_eq!(items(bytes, version), Err(MessageError::TooLarge));
-    too_large(&series(&[(NAME, &[b'x'; 4000])], &field(2, b"").repeat(40_000)), Version::One);
-    too_large(&[field(4, &[b'x'; 4000]), field(5, &field(1, &[0, 0])).repeat(40_000)].concat(), Version::Two);
-    too_large(&field(4, b"").repeat((1 << 19) + 1), Version::Two);
-    too_large(&[field(4, b""), field(5, &field(1, &vec![0; 1 << 19]))].concat(), Version::Two);
+    let assert_too_large =
+        |bytes: &[u8], version| assert_eq!(items(bytes, version), Err(MessageError::TooLarge));
+    assert_too_large(&series(&[(NAME, &[b'x'; 4000])], &field(2, b"").repeat(40_000)), Version::One);
+    assert_too_large(
+        &[field(4, &[b'x'; 4000]), field(5, &field(1, &[0, 0])).repeat(40_000)].concat(),
+        Version::Two,
+    );
+    assert_too_large(&field(4, b"").repeat((1 << 19) + 1), Version::Two);
+    assert_too_large(&[field(4, b""), field(5, &field(1, &vec![0; 1 << 19]))].concat(), Version::Two);
 }
 
 #[test]
@@ -146,7 +165,7 @@ fn labels_must_be_pairs_of_known_symbols() {
 
 #[test]
 fn a_series_that_no_prometheus_accepts_has_no_name() {
-    let wrong: [&[Label<'_>]; 6] = [
+    let invalid_labels: [&[Label<'_>]; 6] = [
         &[(NAME, b"a"), ("ä~name..".as_bytes(), b"b")],
         &[(b"a", b"b")],
         &[(NAME, b"a"), (NAME, b"b")],
@@ -154,8 +173,10 @@ fn a_series_that_no_prometheus_accepts_has_no_name() {
         &[(NAME, b"a"), (b"", b"1")],
         &[(NAME, b"a"), (b"b", b"\xff")],
     ];
-    for labels in wrong {
-        assert!(matches!(Item::of_entry(&series(labels, b"")), Ok(Item::Series(it)) if it.name().is_none()));
+    for labels in invalid_labels {
+        assert!(
+            matches!(Item::of_entry(&series(labels, b"")), Ok(Item::Series(series)) if series.name().is_none())
+        );
     }
 }
 
@@ -214,25 +235,28 @@ proptest! {
     fn a_sample_is_the_same_after_it_was_a_line(
         name in "(?s).{1,9}|[a.;=%| ]{1,5}|[a-z]{1,3}",
         tags in prop::collection::btree_map("(?s).{1,5}|(exported_){0,2}name|[a;=%]{1,2}", "(?s).{1,5}|[|=~a; %]{1,5}", 0..5),
-        bits in prop_oneof![any::<u64>(), any::<u64>().prop_map(|it| it | 0x7ff << 52), Just(1 << 63), Just(0x7ff << 52)],
+        bits in prop_oneof![any::<u64>(), any::<u64>().prop_map(|bits| bits | 0x7ff << 52), Just(1 << 63), Just(0x7ff << 52)],
     ) {
         let labels = tags.iter().map(|(name, value)| (name.as_bytes(), value.as_bytes())).chain([(NAME, name.as_bytes())]);
-        let message = series(&Vec::from_iter(labels), &sample(f64::from_bits(bits), TIME_MS));
-        let piece = cut(&message, Version::One).unwrap().remove(0).content;
-        prop_assert_eq!(from_lines(&Sender::default(), &to_lines(&piece).unwrap().0), Ok(piece));
+        let labels: Vec<_> = labels.collect();
+        let message = series(&labels, &sample(f64::from_bits(bits), TIME_MS));
+
+        let chunk = cut(&message, Version::One).unwrap().remove(0).content;
+        prop_assert_eq!(from_lines(&Sender::default(), &to_lines(&chunk).unwrap().0), Ok(chunk));
     }
 
     #[test]
-    fn a_corrupt_message_gives_an_error_or_valid_pieces(changes in prop::collection::vec((any::<usize>(), 0..50_u8), 1..4)) {
+    fn a_corrupt_message_gives_an_error_or_valid_chunks(changes in prop::collection::vec((any::<usize>(), 0..50_u8), 1..4)) {
         for (mut bytes, version) in both_versions().into_iter().zip([Version::One, Version::Two]) {
-            for (place, byte) in &changes {
-                let place = place % bytes.len();
-                bytes[place] = *byte;
+            for (position, byte) in &changes {
+                let position = position % bytes.len();
+                bytes[position] = *byte;
             }
-            for piece in cut(&bytes, version).unwrap_or_default() {
-                prop_assert_eq!(Piece::read(&piece.content).map(|it| it.metrics()), Ok(piece.metrics()));
-                to_lines(&piece.content).unwrap();
-                written(&piece.content, version, true);
+
+            for chunk in cut(&bytes, version).unwrap_or_default() {
+                prop_assert_eq!(Piece::read(&chunk.content).map(|summary| summary.metrics()), Ok(chunk.metrics()));
+                to_lines(&chunk.content).unwrap();
+                written(&chunk.content, version, true);
             }
         }
     }
@@ -242,36 +266,43 @@ proptest! {
 fn a_copied_series_gives_the_same_piece_as_one_that_was_read() {
     const TEXTS: &str =
         "a,a2,a_b,b,c,d,e,id,A,,name,exported_name,__name__,--name--,1,a:b,a.b,~a,a b,a;,a%,|a=,ü";
-    let long = "x".repeat(300);
-    let texts = Vec::from_iter(TEXTS.split(',').chain([123, 127, 128, 300].map(|bytes| &long[..bytes])));
-    let (mut rng, mut copied) = (fastrand::Rng::with_seed(1), 0);
+    let long_text = "x".repeat(300);
+    let mut texts: Vec<_> = TEXTS.split(',').collect();
+    texts.extend([123, 127, 128, 300].map(|length| &long_text[..length]));
+
+    let mut rng = fastrand::Rng::with_seed(1);
+    let mut copied_count = 0;
     for number in 0..50_000 {
         let mut text = || rng.choice(&texts).unwrap().as_bytes();
         let mut labels = vec![(NAME, text())];
-        labels.extend((0..number % 4).map(|_| (text(), text())));
+        for _ in 0..number % 4 {
+            labels.push((text(), text()));
+        }
         let mut message = series(&labels, &sample(1.5, TIME_MS).repeat(rng.choice([0, 1, 1, 2]).unwrap()));
         if rng.bool() {
-            let at = rng.usize(2..message.len());
-            message[at] = rng.u8(..);
+            let position = rng.usize(2..message.len());
+            message[position] = rng.u8(..);
         }
+
         let mut cutter = Cutter::new(&Sender::default());
-        let copy = |verbatim: Verbatim<'_>, left| {
-            let (Ok(Item::Series(series)), mut written) = (Item::of_entry(&message), Vec::new()) else {
-                panic!()
-            };
-            series.write_key(&mut written);
-            assert_eq!(verbatim.key, written);
+        let copy = |verbatim: Verbatim<'_>, unread_bytes| {
+            let Ok(Item::Series(series)) = Item::of_entry(&message) else { panic!() };
+            let mut key = Vec::new();
+            series.write_key(&mut key);
+            assert_eq!(verbatim.key, key);
             assert_eq!(verbatim.name_bytes, series.name().unwrap().len());
-            cutter.add_verbatim(verbatim, left);
+            cutter.add_verbatim(verbatim, unread_bytes);
             verbatim.time_ms >= 0
         };
+
         if Message::new(&message, Version::One).unwrap().copy_while(copy) == 1 {
             cutter.close();
             assert_eq!(cutter.take(), cut(&message, Version::One).unwrap(), "{}", message.escape_ascii());
-            copied += 1;
+            copied_count += 1;
         }
     }
-    assert!(copied > 1000, "{copied}");
+
+    assert!(copied_count > 1000, "{copied_count}");
 }
 
 #[test]
@@ -286,6 +317,7 @@ fn the_series_of_common_exporters_are_copied() {
     ] {
         let labels = [(NAME, name.as_bytes()), (label.as_bytes(), value.as_bytes())];
         let bytes = series(&labels, &sample(1.5, TIME_MS));
+
         let mut message = Message::new(&bytes, Version::One).unwrap();
         assert_eq!(message.copy_while(|_, _| true), 1, "{name}");
     }

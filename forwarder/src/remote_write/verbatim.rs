@@ -1,4 +1,4 @@
-//! The fast path for series that are already encoded like the entries of a piece, and can be copied verbatim.
+//! The fast path for series that are already encoded like the entries of a chunk, and can be copied verbatim.
 //!
 //! Nearly all version 1.0 series qualify: they have sorted labels with classic names, and one float sample. Parsing and
 //! re-encoding them would produce the same bytes and take several times as long.
@@ -7,23 +7,42 @@ use topology::exporter_label::sample::is_classic;
 use topology::exporter_label::{TagEdits, write_tag};
 
 use super::NAME;
-use super::protobuf::{Fields, put_nested, varint};
+use super::protobuf::{
+    CONTINUATION_BIT, Fields, WIRE_TYPE_BYTES, WIRE_TYPE_FIXED64, WIRE_TYPE_VARINT, field_key, put_nested,
+    varint,
+};
+use super::schema::{self, short_tag};
 use super::series::write_labels;
+
+// The first byte of each field that the fast path expects.
+const SERIES_KEY: u8 = field_key(short_tag(schema::V1_REQUEST_SERIES), WIRE_TYPE_BYTES);
+const LABEL_KEY: u8 = field_key(short_tag(schema::LABELS), WIRE_TYPE_BYTES);
+const LABEL_NAME_KEY: u8 = field_key(short_tag(schema::V1_LABEL_NAME), WIRE_TYPE_BYTES);
+const LABEL_VALUE_KEY: u8 = field_key(short_tag(schema::V1_LABEL_VALUE), WIRE_TYPE_BYTES);
+const SAMPLE_KEY: u8 = field_key(short_tag(schema::SERIES_SAMPLES), WIRE_TYPE_BYTES);
+const SAMPLE_VALUE_KEY: u8 = field_key(short_tag(schema::SAMPLE_VALUE), WIRE_TYPE_FIXED64);
+const SAMPLE_TIMESTAMP_KEY: u8 = field_key(short_tag(schema::SAMPLE_TIMESTAMP), WIRE_TYPE_VARINT);
+const METADATA_KEY: u8 = field_key(short_tag(schema::SERIES_METADATA), WIRE_TYPE_BYTES);
+const METADATA_TYPE_KEY: u8 = field_key(short_tag(schema::METADATA_TYPE), WIRE_TYPE_VARINT);
+const METADATA_HELP_KEY: u8 = field_key(short_tag(schema::V1_METADATA_HELP), WIRE_TYPE_BYTES);
+const METADATA_UNIT_KEY: u8 = field_key(short_tag(schema::V1_METADATA_UNIT), WIRE_TYPE_BYTES);
+const START_TIMESTAMP_KEY: u8 = field_key(short_tag(schema::SERIES_START_TIMESTAMP), WIRE_TYPE_VARINT);
 
 const IN_A_NAME: u8 = 1;
 const IN_A_VALUE: u8 = 2;
 /// For each byte, a bitmask of the contexts in a line where it needs no escaping.
 const PLACES: [u8; 256] = {
-    let (mut places, mut byte) = ([0; 256], b'!');
+    let mut contexts = [0; 256];
+    let mut byte = b'!';
     while byte <= b'~' {
-        places[byte as usize] = match byte {
+        contexts[byte as usize] = match byte {
             b'a'..=b'z' | b'A'..=b'Z' | b'0'..=b'9' | b'_' => IN_A_NAME | IN_A_VALUE,
             b';' | b'~' => 0,
             _ => IN_A_VALUE,
         };
         byte += 1;
     }
-    places
+    contexts
 };
 /// A series up to this size is within all limits, even with the tags that rules may add.
 const BYTES_MAX: usize = 4096;
@@ -49,30 +68,28 @@ impl<'a> Verbatim<'a> {
     /// Reads the next of the message's `fields`, if it is a series that can be copied.
     pub(super) fn read(fields: &mut Fields<'a>) -> Option<Self> {
         // The length must be in its shortest form.
-        let (&[0x0a, ..0x80, ..] | &[0x0a, _, 1..0x80, ..]) = fields.0 else { return None };
-        let before = fields.0;
-        let mut rest = fields.next().ok()??.1.bytes().ok()?;
-        let field = &before[..before.len() - fields.0.len()];
-        let all = rest;
-        let (mut before, name) =
-            take_label(&mut rest).filter(|&(label, name)| label == NAME && is_metric(name))?;
-        let (mut name_bytes, mut is_tag_taken) = (name.len(), false);
-        while rest.first() == Some(&0x0a) {
-            let (label, value) = take_label(&mut rest)?;
-            is_tag_taken |= label == TAG_FOR_NAME.as_bytes();
-            let is_plain = is_name(label) && !value.is_empty() && !(is_tag_taken && label == b"name");
-            before = (is_plain && before.iter().lt(label)).then_some(label)?;
-            name_bytes += tag_bytes(label, value)?;
+        if !matches!(
+            fields.0,
+            [SERIES_KEY, ..CONTINUATION_BIT, ..] | [SERIES_KEY, _, 1..CONTINUATION_BIT, ..]
+        ) {
+            return None;
         }
-        let (key, sample) = all.split_at(all.len() - rest.len());
-        let time_ms = time_of(take_short(2, &mut rest)?)?;
-        ((rest.is_empty() || is_metadata_and_start(rest)) && field.len() <= BYTES_MAX).then_some(Self {
-            field,
-            key,
-            sample,
-            name_bytes,
-            time_ms,
-        })
+
+        let input = fields.0;
+        let Ok(Some((_, value))) = fields.next() else { return None };
+        let content = value.bytes().ok()?;
+        let field = &input[..input.len() - fields.0.len()];
+
+        let mut rest = content;
+        let name_bytes = take_canonical_labels(&mut rest)?;
+        let (key, sample) = content.split_at(content.len() - rest.len());
+        let time_ms = time_of(take_short(SAMPLE_KEY, &mut rest)?)?;
+
+        let has_other_fields = !rest.is_empty() && !is_metadata_and_start(rest);
+        if has_other_fields || field.len() > BYTES_MAX {
+            return None;
+        }
+        Some(Self { field, key, sample, name_bytes, time_ms })
     }
 
     /// Like [`super::Series::retag`]. The result is written to `buffer`.
@@ -81,37 +98,93 @@ impl<'a> Verbatim<'a> {
         if edits.is_empty() {
             return self;
         }
-        let (mut name_bytes, mut key_bytes) = (self.name_bytes, 0);
+
+        let mut name_bytes = self.name_bytes;
+        let mut key_bytes = 0;
         buffer.clear();
-        put_nested(1, buffer, |out| {
-            let (start, mut rest) = (out.len(), self.key);
-            for (label, value) in edits.labels().iter().map(|it| (it.0.as_bytes(), it.1.as_bytes())) {
-                let earlier = rest;
-                while take_label_if(&mut rest, |own| own < label).is_some() {}
-                out.extend_from_slice(&earlier[..earlier.len() - rest.len()]);
-                name_bytes -= take_label_if(&mut rest, |own| own == label)
-                    .and_then(|old| tag_bytes(label, old))
-                    .unwrap_or(0);
+        put_nested(short_tag(schema::V1_REQUEST_SERIES), buffer, |out| {
+            let start = out.len();
+            let mut rest = self.key;
+
+            // Merge the edits into the labels. Both are sorted by name.
+            for (label, value) in edits.labels() {
+                let label = label.as_bytes();
+                let value = value.as_bytes();
+                out.extend_from_slice(take_labels_before(&mut rest, label));
+
+                if let Some(old_value) = take_label_if(&mut rest, |name| name == label) {
+                    name_bytes -= tag_bytes(label, old_value).unwrap_or(0);
+                }
                 if !value.is_empty() {
                     write_labels(&[(label, value)], &mut None, out);
                     name_bytes += label.len() + value.len() + ";=".len();
                 }
             }
+
             out.extend_from_slice(rest);
             key_bytes = out.len() - start;
             out.extend_from_slice(self.sample);
         });
-        let key = &buffer[buffer.len() - self.sample.len() - key_bytes..][..key_bytes];
+
+        let key_end = buffer.len() - self.sample.len();
+        let key = &buffer[key_end - key_bytes..key_end];
         Self { field: buffer, key, name_bytes, ..self }
     }
+}
+
+/// Consumes the labels of a series, and returns the length of its name in line format. `None` unless the metric name
+/// comes first, and the other labels are sorted and have classic names.
+#[inline]
+fn take_canonical_labels(rest: &mut &[u8]) -> Option<usize> {
+    let (first_label, metric_name) = take_label(rest)?;
+    if first_label != NAME || !is_metric(metric_name) {
+        return None;
+    }
+
+    let mut name_bytes = metric_name.len();
+    let mut previous_label = first_label;
+    let mut has_exported_name = false;
+    while rest.first() == Some(&LABEL_KEY) {
+        let (label, value) = take_label(rest)?;
+        if !is_name(label) || value.is_empty() {
+            return None;
+        }
+
+        // These two labels would map to the same tag.
+        has_exported_name |= label == TAG_FOR_NAME.as_bytes();
+        if has_exported_name && label == b"name" {
+            return None;
+        }
+
+        let is_sorted = previous_label.iter().lt(label);
+        if !is_sorted {
+            return None;
+        }
+
+        previous_label = label;
+        name_bytes += tag_bytes(label, value)?;
+    }
+    Some(name_bytes)
+}
+
+/// Consumes the labels that sort before `label`, and returns them as they are encoded.
+#[inline]
+fn take_labels_before<'a>(rest: &mut &'a [u8], label: &[u8]) -> &'a [u8] {
+    let input = *rest;
+    while take_label_if(rest, |name| name < label).is_some() {}
+    &input[..input.len() - rest.len()]
 }
 
 /// Consumes the next label if `is_wanted` accepts its name, and returns its value.
 #[inline]
 fn take_label_if<'a>(rest: &mut &'a [u8], is_wanted: impl Fn(&[u8]) -> bool) -> Option<&'a [u8]> {
-    let mut after = *rest;
-    let (_, value) = take_label(&mut after).filter(|(label, _)| is_wanted(label))?;
-    *rest = after;
+    let mut lookahead = *rest;
+    let (label, value) = take_label(&mut lookahead)?;
+    if !is_wanted(label) {
+        return None;
+    }
+
+    *rest = lookahead;
     Some(value)
 }
 
@@ -121,64 +194,93 @@ fn tag_bytes(label: &[u8], value: &[u8]) -> Option<usize> {
     if label != b"name" && fits(value, IN_A_VALUE) {
         return Some(label.len() + value.len() + ";=".len());
     }
-    let (label, value) = (str::from_utf8(label).ok()?, str::from_utf8(value).ok()?);
-    let mut written = String::with_capacity(256);
-    write_tag(if label == "name" { TAG_FOR_NAME } else { label }, (label, value), true, &mut written);
-    Some(written.len())
+
+    let label = str::from_utf8(label).ok()?;
+    let value = str::from_utf8(value).ok()?;
+    let tag = if label == "name" { TAG_FOR_NAME } else { label };
+
+    let mut escaped_tag = String::with_capacity(256);
+    write_tag(tag, (label, value), true, &mut escaped_tag);
+    Some(escaped_tag.len())
 }
 
 /// Whether `rest` consists of metadata and an optional start timestamp, as [`super::Series`] writes them.
 fn is_metadata_and_start(mut rest: &[u8]) -> bool {
-    let Some([0x08, 1..0x80, texts @ ..]) = take_long(5, &mut rest) else { return false };
-    let mut texts = texts;
-    let is_start = match rest {
+    let Some(mut metadata) = take_long(METADATA_KEY, &mut rest) else { return false };
+    let Some([METADATA_TYPE_KEY, 1..CONTINUATION_BIT]) = metadata.split_off(..2) else { return false };
+
+    let help = take_long(METADATA_HELP_KEY, &mut metadata);
+    let unit = take_short(METADATA_UNIT_KEY, &mut metadata);
+    if help.is_none() || unit.is_none() || !metadata.is_empty() {
+        return false;
+    }
+
+    match rest {
         [] => true,
-        [0x30, low @ .., 1..0x80] => low.len() < 9 && low.iter().all(|&byte| byte >= 0x80),
+        // A non-zero varint of at most 63 bits, in its shortest form.
+        [START_TIMESTAMP_KEY, low_bytes @ .., 1..CONTINUATION_BIT] => {
+            low_bytes.len() < 9 && low_bytes.iter().all(|&byte| byte >= CONTINUATION_BIT)
+        }
         _ => false,
-    };
-    is_start && take_long(4, &mut texts).and(take_short(5, &mut texts)).is_some() && texts.is_empty()
+    }
 }
 
 /// Like [`take_short`], but also accepts a two-byte length.
 #[inline]
-fn take_long<'a>(number: u8, rest: &mut &'a [u8]) -> Option<&'a [u8]> {
-    let &[key, low @ 0x80..=0xff, high @ 1..0x80, ..] = *rest else { return take_short(number, rest) };
-    rest.split_off(..3 + usize::from(low & 0x7f) + (usize::from(high) << 7))?
-        .get(3..)
-        .filter(|_| key == number << 3 | 2)
+fn take_long<'a>(expected_key: u8, rest: &mut &'a [u8]) -> Option<&'a [u8]> {
+    const HEADER_BYTES: usize = 3;
+
+    let &[key, low @ CONTINUATION_BIT..=u8::MAX, high @ 1..CONTINUATION_BIT, ..] = *rest else {
+        return take_short(expected_key, rest);
+    };
+    let length = usize::from(low & !CONTINUATION_BIT) + (usize::from(high) << 7);
+
+    let field = rest.split_off(..HEADER_BYTES + length)?;
+    if key == expected_key { field.get(HEADER_BYTES..) } else { None }
 }
 
 /// The timestamp of a sample that contains only a float and a timestamp, in that order. A zero float may be omitted.
 #[inline]
 fn time_of(sample: &[u8]) -> Option<i64> {
-    let ([0x09, _, _, _, _, _, _, _, _, 0x10, time @ ..] | [0x10, time @ ..]) = sample else { return None };
-    let mut rest = time;
-    varint(&mut rest).ok().filter(|_| rest.is_empty()).map(u64::cast_signed)
+    let mut rest = match sample {
+        [SAMPLE_VALUE_KEY, _, _, _, _, _, _, _, _, SAMPLE_TIMESTAMP_KEY, timestamp @ ..] => timestamp,
+        [SAMPLE_TIMESTAMP_KEY, timestamp @ ..] => timestamp,
+        _ => return None,
+    };
+
+    let time_ms = varint(&mut rest).ok()?;
+    if rest.is_empty() { Some(time_ms.cast_signed()) } else { None }
 }
 
 #[inline]
 fn take_label<'a>(rest: &mut &'a [u8]) -> Option<(&'a [u8], &'a [u8])> {
-    let mut fields = take_long(1, rest)?;
-    let label = (take_short(1, &mut fields)?, take_long(2, &mut fields)?);
-    fields.is_empty().then_some(label)
+    let mut fields = take_long(LABEL_KEY, rest)?;
+    let name = take_short(LABEL_NAME_KEY, &mut fields)?;
+    let value = take_long(LABEL_VALUE_KEY, &mut fields)?;
+    if fields.is_empty() { Some((name, value)) } else { None }
 }
 
-/// Consumes field `number` and returns its content, if it has a one-byte length.
+/// Consumes a field and returns its content, if it has `expected_key` and a one-byte length.
 #[inline]
-fn take_short<'a>(number: u8, rest: &mut &'a [u8]) -> Option<&'a [u8]> {
-    let &[key, length @ ..0x80] = rest.split_off(..2)? else { return None };
-    rest.split_off(..length.into()).filter(|_| key == number << 3 | 2)
+fn take_short<'a>(expected_key: u8, rest: &mut &'a [u8]) -> Option<&'a [u8]> {
+    let &[key, length @ ..CONTINUATION_BIT] = rest.split_off(..2)? else { return None };
+    let content = rest.split_off(..usize::from(length))?;
+    if key == expected_key { Some(content) } else { None }
 }
 
 fn is_metric(text: &[u8]) -> bool {
-    is_name(text) || !text.is_empty() && is_classic(text, b"_:")
+    is_name(text) || (!text.is_empty() && is_classic(text, b"_:"))
 }
 
 fn is_name(text: &[u8]) -> bool {
     matches!(text, [b'a'..=b'z', ..]) && fits(text, IN_A_NAME)
 }
 
-/// Whether `text` needs no escaping in the context `place`.
-fn fits(text: &[u8], place: u8) -> bool {
-    text.iter().fold(place, |places, &byte| places & PLACES[usize::from(byte)]) != 0
+/// Whether `text` needs no escaping in `context`.
+fn fits(text: &[u8], context: u8) -> bool {
+    let mut safe_contexts = context;
+    for &byte in text {
+        safe_contexts &= PLACES[usize::from(byte)];
+    }
+    safe_contexts != 0
 }

@@ -1,0 +1,45 @@
+//! The protobuf field numbers of remote write, named `MESSAGE_FIELD`. A name without a version applies to both 1.0 and
+//! 2.0.
+
+pub(super) const V1_REQUEST_SERIES: u64 = 1;
+pub(super) const V1_REQUEST_METADATA: u64 = 3;
+pub(super) const V2_REQUEST_SYMBOLS: u64 = 4;
+pub(super) const V2_REQUEST_SERIES: u64 = 5;
+
+/// The labels of a series or an exemplar.
+pub(super) const LABELS: u64 = 1;
+pub(super) const V1_LABEL_NAME: u64 = 1;
+pub(super) const V1_LABEL_VALUE: u64 = 2;
+
+pub(super) const SERIES_SAMPLES: u64 = 2;
+pub(super) const V1_SERIES_EXEMPLARS: u64 = 3;
+pub(super) const V1_SERIES_HISTOGRAMS: u64 = 4;
+pub(super) const V2_SERIES_HISTOGRAMS: u64 = 3;
+pub(super) const V2_SERIES_EXEMPLARS: u64 = 4;
+// Version 2.0 defines these two, and our storage format adds them to version 1.0.
+pub(super) const SERIES_METADATA: u64 = 5;
+pub(super) const SERIES_START_TIMESTAMP: u64 = 6;
+
+pub(super) const SAMPLE_VALUE: u64 = 1;
+pub(super) const SAMPLE_TIMESTAMP: u64 = 2;
+
+pub(super) const HISTOGRAM_FLOAT_COUNT: u64 = 2;
+pub(super) const HISTOGRAM_POSITIVE_SPANS: u64 = 11;
+pub(super) const HISTOGRAM_TIMESTAMP: u64 = 15;
+pub(super) const SPAN_LENGTH: u64 = 2;
+
+pub(super) const EXEMPLAR_VALUE: u64 = 2;
+pub(super) const EXEMPLAR_TIMESTAMP: u64 = 3;
+
+pub(super) const METADATA_TYPE: u64 = 1;
+pub(super) const V1_METADATA_FAMILY_NAME: u64 = 2;
+pub(super) const V1_METADATA_HELP: u64 = 4;
+pub(super) const V1_METADATA_UNIT: u64 = 5;
+pub(super) const V2_METADATA_HELP: u64 = 3;
+pub(super) const V2_METADATA_UNIT: u64 = 4;
+
+/// Narrows a field number for the writers in [`super::protobuf`], which support only one-byte keys.
+pub(super) const fn short_tag(field_number: u64) -> u8 {
+    debug_assert!(field_number < 16);
+    field_number.to_le_bytes()[0]
+}

@@ -17,9 +17,11 @@ const LIMIT: Duration = Duration::from_secs(200);
 
 #[test]
 fn the_troubles_of_a_mesh_are_named_and_end_with_their_causes() {
-    let (scratch, graphite) = (Scratch::new("true-picture"), Port::free());
+    let scratch = Scratch::new("true-picture");
+    let graphite = Port::free();
     Authority::new(scratch.path(), "ca").sign("dmz", &["IP:127.0.0.1"], 1);
     let [dmz, eu] = ["dmz", "eu"].map(NodeFixture::new);
+
     let tls = format!("tls: {{ cert: {0}/dmz.pem, key: {0}/dmz.key }}", scratch.path().display());
     let forward = format!("forward: {{ name: g, to: 'graphite://{}' }}", graphite.address());
     let text = format!(
@@ -27,16 +29,20 @@ fn the_troubles_of_a_mesh_are_named_and_end_with_their_causes() {
         dmz.entry(&scratch, &[&tls]),
         eu.entry(&scratch, &["collect: dmz", &forward])
     );
-    let (of_dmz, of_eu) = (scratch.write("dmz.yaml", &text), scratch.write("eu.yaml", &text));
-    let (mut in_dmz, hub) = (dmz.start(&of_dmz, &scratch), eu.start(&of_eu, &scratch));
+    let dmz_topology = scratch.write("dmz.yaml", &text);
+    let eu_topology = scratch.write("eu.yaml", &text);
+    let mut dmz_agent = dmz.start(&dmz_topology, &scratch);
+    let hub = eu.start(&eu_topology, &scratch);
+
     scratch.write("dmz.yaml", &(text.clone() + "    limits: { connections: 99 }\n"));
     // With this file, the command cannot query `dmz`.
     let outside = text.replace(&format!(", http: \"{}\"", dmz.http()), "");
     let outside = scratch.write("outside.yaml", &outside);
-    let few = Points::new("few", 1, 1);
-    let shows = |what: &str, is_expected: &dyn Fn(&str) -> bool| {
+
+    let points = Points::new("few", 1, 1);
+    let wait_for_status = |what: &str, is_expected: &dyn Fn(&str) -> bool| {
         until(LIMIT, what, || {
-            plaintext(dmz.graphite(), &few, few.all()).unwrap();
+            plaintext(dmz.graphite(), &points, points.all()).unwrap();
             let page =
                 String::from_utf8(command(&["status", "-t", outside.to_str().unwrap()]).stdout).unwrap();
             assert!(page.contains("1 of 2 nodes responding"), "{page}");
@@ -44,24 +50,36 @@ fn the_troubles_of_a_mesh_are_named_and_end_with_their_causes() {
         })
     };
 
-    shows("the certificate", &|page| {
+    wait_for_status("the certificate", &|page| {
         page.contains("CRITICAL  dmz, certificate") && page.contains("replace the certificate")
     });
     let gauges = hub.metrics();
     assert!(
         gauges
             .get("packetboat_node_certificate_expiry_seconds{node=\"dmz\"}")
-            .is_some_and(|it| it <= 86_400.0)
+            .is_some_and(|seconds| seconds <= 86_400.0)
     );
     assert_eq!(gauges.sum("packetboat_node_version_info"), Some(1.0));
-    let first = format!("CRITICAL  no metric reaches Graphite {}: eu, link g: down", graphite.address());
-    shows("the database", &|page| page.lines().nth(2).is_some_and(|line| line.starts_with(&first)));
-    shows("the changed file", &|page| page.contains("dmz.yaml has changed but has not been reloaded"));
-    assert_eq!(in_dmz.metrics().get("packetboat_topology_stale"), Some(1.0));
 
-    in_dmz.signal(Signal::HUP);
+    let top_problem =
+        format!("CRITICAL  no metric reaches Graphite {}: eu, link g: down", graphite.address());
+    wait_for_status("the database", &|page| {
+        page.lines().nth(2).is_some_and(|line| line.starts_with(&top_problem))
+    });
+
+    wait_for_status("the changed file", &|page| {
+        page.contains("dmz.yaml has changed but has not been reloaded")
+    });
+    assert_eq!(dmz_agent.metrics().get("packetboat_topology_stale"), Some(1.0));
+
+    dmz_agent.signal(Signal::HUP);
     Authority::new(scratch.path(), "ca").sign("dmz", &["IP:127.0.0.1"], 90);
-    shows("the end of both", &|page| !page.contains("has changed") && !page.contains("certificate"));
-    let told = || hub.status()["neighbours_health"][0]["topology"].clone();
-    shows("another topology", &|_| told() != hub.status()["topology"]["fingerprint"]);
+    wait_for_status("the end of both", &|page| {
+        !page.contains("has changed") && !page.contains("certificate")
+    });
+
+    let reported_fingerprint = || hub.status()["neighbours_health"][0]["topology"].clone();
+    wait_for_status("another topology", &|_| {
+        reported_fingerprint() != hub.status()["topology"]["fingerprint"]
+    });
 }

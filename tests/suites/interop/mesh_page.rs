@@ -46,22 +46,30 @@ fn status_of_all(topology: &Path) -> String {
 
 /// The topology section for both consumers.
 fn consumers(from: &str, sink: &Sink, ports: &[Port; 2]) -> String {
-    let entry = |(name, port): (&&str, &Port)| {
-        let (graphite, http) = (sink.address(), port.address());
-        format!("  {name}: {{ from: {from}, graphite: ['{graphite}'], listen: {{ http: '{http}' }} }}\n")
-    };
-    format!("consumers:\n{}", CONSUMERS.iter().zip(ports).map(entry).collect::<String>())
+    let graphite = sink.address();
+    let mut section = "consumers:\n".to_owned();
+    for (name, port) in CONSUMERS.iter().zip(ports) {
+        let http = port.address();
+        section += &format!(
+            "  {name}: {{ from: {from}, graphite: ['{graphite}'], listen: {{ http: '{http}' }} }}\n"
+        );
+    }
+    section
 }
 
 fn start_consumers(topology: &Path, ports: &[Port; 2], scratch: &Scratch) -> [Packetboat; 2] {
-    [0, 1].map(|place| Packetboat::consumer(CONSUMERS[place], topology, ports[place].address(), scratch))
+    [0, 1].map(|index| Packetboat::consumer(CONSUMERS[index], topology, ports[index].address(), scratch))
 }
 
 #[test]
 fn the_page_shows_dead_consumers_first_and_tells_when_it_is_out_of_date() {
-    let (scratch, sink) = (Scratch::new("mesh-page"), Sink::alone());
+    let scratch = Scratch::new("mesh-page");
+    let sink = Sink::alone();
     let [us, eu] = ["us", "eu"].map(NodeFixture::new);
-    let (ports, post, socket) = ([Port::free(), Port::free()], Port::free(), scratch.path().join("eu.sock"));
+    let ports = [Port::free(), Port::free()];
+    let post = Port::free();
+    let socket = scratch.path().join("eu.sock");
+
     let inputs = format!("listen: {{ post: '{}', unix: {},", post.address(), socket.display());
     let text = format!(
         "mesh: test\nagents:\n{}{}{}",
@@ -70,13 +78,16 @@ fn the_page_shows_dead_consumers_first_and_tells_when_it_is_out_of_date() {
         consumers("eu", &sink, &ports)
     );
     let topology = scratch.write("topology.yaml", &text);
-    let (hub, _edge) = (eu.start(&topology, &scratch), us.start(&topology, &scratch));
+    let hub = eu.start(&topology, &scratch);
+    let _edge = us.start(&topology, &scratch);
     let consumers = start_consumers(&topology, &ports, &scratch);
+
     ureq::post(format!("http://{}/", post.address())).send("a.b 1 1797490920\n").unwrap();
     let mut client = UnixStream::connect(socket).unwrap();
     client.write_all(b"a.c 2 1797490920\n").unwrap();
     client.shutdown(Shutdown::Write).unwrap();
     client.read_to_end(&mut Vec::new()).unwrap();
+
     sees(&consumers[0], "the mesh at a consumer", |mesh| node(mesh, "us")["state"] == "ok");
 
     let [agent, one, two] = [&hub, &consumers[0], &consumers[1]].map(|node| node.id().to_string());
@@ -95,37 +106,48 @@ fn rabbitmq_4_tells_its_queue_and_its_alarms() {
 }
 
 fn rabbitmq_tells_its_queue_and_its_alarms(kind: Kind) {
-    let ((mut broker, api), scratch, sink) =
-        (Broker::start_managed(kind), Scratch::new("managed"), Sink::alone());
-    let (us, ports, nobody) = (NodeFixture::new("us"), [Port::free(), Port::free()], Port::free());
+    let (mut broker, api) = Broker::start_managed(kind);
+    let scratch = Scratch::new("managed");
+    let sink = Sink::alone();
+    let us = NodeFixture::new("us");
+    let ports = [Port::free(), Port::free()];
+    let closed_port = Port::free();
     let watcher = scratch.write("watcher.passcode", "wrong\n");
+
     let text = format!(
         "mesh: test\nself_metrics: off\nbrokers:\n{}    management: {{ urls: ['http://{}', 'http://{api}'], login: {WATCHER}, \
          passcode_file: {} }}\nagents:\n{}{}",
         topology_entry("mq", broker.address(), &passcode_file(&scratch)),
-        nobody.address(),
+        closed_port.address(),
         watcher.display(),
         us.entry(&scratch, &["forward: { to: mq }"]),
         consumers("mq", &sink, &ports)
     );
     let topology = scratch.write("topology.yaml", &text);
+
     let agent = us.start(&topology, &scratch);
     let mut consumers = start_consumers(&topology, &ports, &scratch);
     sees(&agent, "the wrong passcode", |mesh| worst_says(mesh, "rejected the `management` login"));
+
     std::fs::copy(passcode_file(&scratch), watcher).unwrap();
     sees(&agent, "two consumers", |mesh| {
         node(mesh, "mq")["queues"][0]["consumers"] == 2 && mesh["problem_count"] == 0
     });
 
-    consumers.iter_mut().for_each(Packetboat::kill);
+    for consumer in &mut consumers {
+        consumer.kill();
+    }
     let points = Points::new("managed", 1, 1);
     plaintext(us.graphite(), &points, points.all()).unwrap();
-    let (cause, effect) = ("both consumers of mq are dead", "nothing is consuming /queue/graphite");
+
+    let cause = "both consumers of mq are dead";
+    let effect = "nothing is consuming /queue/graphite";
     sees(&agent, cause, |mesh| {
         // The agent also adds a watermark message to the queue every 10 s.
-        let waiting = node(mesh, "mq")["queues"][0]["messages"].as_u64().unwrap_or(0);
-        waiting > 0 && worst_says(mesh, cause) && worst_says(mesh, &format!("{effect}; {waiting} message"))
+        let backlog = node(mesh, "mq")["queues"][0]["messages"].as_u64().unwrap_or(0);
+        backlog > 0 && worst_says(mesh, cause) && worst_says(mesh, &format!("{effect}; {backlog} message"))
     });
+
     let page = status_of_all(&topology);
     assert!(
         page.lines().nth(2).unwrap().starts_with(&format!("CRITICAL  {cause}: nothing is consuming")),
@@ -138,8 +160,11 @@ fn rabbitmq_tells_its_queue_and_its_alarms(kind: Kind) {
     });
 
     // RabbitMQ's own image has this setting. The list of nodes then has no fields for alarms.
-    let no_figures = "application:set_env(rabbitmq_management_agent, disable_metrics_collector, true)";
-    broker.control(&["eval", &format!("{no_figures}, vm_memory_monitor:set_vm_memory_high_watermark(0.9).")]);
+    let disable_metrics = "application:set_env(rabbitmq_management_agent, disable_metrics_collector, true)";
+    broker.control(&[
+        "eval",
+        &format!("{disable_metrics}, vm_memory_monitor:set_vm_memory_high_watermark(0.9)."),
+    ]);
     sees(&agent, "only the disk alarm", |mesh| {
         let problems = mesh["problems"].to_string();
         problems.contains("disk alarm on") && !problems.contains("memory alarm on")
@@ -151,36 +176,42 @@ fn a_node_asks_over_tls_and_follows_its_reloads() {
     let scratch = Scratch::new("mesh-tls");
     let ca = Authority::new(scratch.path(), "ca");
     let certificate = ca.sign("node", &["IP:127.0.0.1"], 30);
-    let (ca, cert, key) = (ca.pem(), certificate.cert.display(), certificate.key.display());
-    let (eu, [stomp, https]) = (NodeFixture::new("eu"), [Port::free(), Port::free()]);
+    let ca = ca.pem();
+    let cert = certificate.cert.display();
+    let key = certificate.key.display();
+    let eu = NodeFixture::new("eu");
+    let [stomp, https] = [Port::free(), Port::free()];
+
     let files = format!("cert: {cert}, key: {key}");
-    let alone = format!(
+    let initial_text = format!(
         "mesh: test\nagents:\n{}",
         eu.entry(&scratch, &[&format!("tls: {{ ca: {}, {files} }}", ca.display())])
     );
-    let topology = scratch.write("topology.yaml", &alone);
-    let mut watching = eu.start(&topology, &scratch);
-    sees(&watching, "one node", |mesh| mesh["nodes"].as_array().unwrap().len() == 1);
+    let topology = scratch.write("topology.yaml", &initial_text);
 
-    let guarded = format!(
+    let mut observer = eu.start(&topology, &scratch);
+    sees(&observer, "one node", |mesh| mesh["nodes"].as_array().unwrap().len() == 1);
+
+    let tls_entry = format!(
         "  us:\n    listen: {{ stomp: '{}', https: '{}' }}\n    tls: {{ {files}, client_ca: {} }}\n    spool: {{ dir: {} }}\n",
         stomp.address(),
         https.address(),
         ca.display(),
         scratch.path().join("us").display()
     );
-    scratch.write("topology.yaml", &(alone + &guarded));
-    watching.signal(Signal::HUP);
+    scratch.write("topology.yaml", &(initial_text + &tls_entry));
+    observer.signal(Signal::HUP);
     let mut us = Packetboat::start(&["agent", "us"], &topology, https.address(), &scratch, &[]);
-    sees(&watching, "the new node", |mesh| node(mesh, "us")["answers"] == true);
+    sees(&observer, "the new node", |mesh| node(mesh, "us")["answers"] == true);
 
     us.signal(Signal::STOP);
-    let mesh = sees(&watching, "a node that hangs", |mesh| mesh["nodes"][0]["state"] == "hangs");
+    let mesh = sees(&observer, "a node that hangs", |mesh| mesh["nodes"][0]["state"] == "hangs");
+
     us.kill();
-    watching.signal(Signal::HUP);
+    observer.signal(Signal::HUP);
     until(LIMIT, "the second reload", || {
-        when(watching.log().matches("topology reloaded").count() == 2, "not yet")
+        when(observer.log().matches("topology reloaded").count() == 2, "not yet")
     });
-    let later = sees(&watching, "a dead node", |mesh| mesh["nodes"][0]["state"] == "dead");
+    let later = sees(&observer, "a dead node", |mesh| mesh["nodes"][0]["state"] == "dead");
     assert_eq!(later["problems"][0]["since_ms"].as_i64().unwrap(), mesh["problems"][0]["since_ms"]);
 }

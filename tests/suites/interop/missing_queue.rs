@@ -45,9 +45,12 @@ fn take_all(mut session: Stomp, queue: &str, points: &Points) {
 #[cfg_attr(any(without = "artemis", without = "debian13"), ignore)]
 fn every_broker_keeps_metrics_until_a_consumer_comes() {
     for kind in Kind::all() {
-        let (broker, queue) = (Broker::shared(kind), fresh_queue("kept"));
-        let (us, scratch) = (NodeFixture::new("us"), Scratch::new("kept"));
+        let broker = Broker::shared(kind);
+        let queue = fresh_queue("kept");
+        let us = NodeFixture::new("us");
+        let scratch = Scratch::new("kept");
         let agent = us.start(&topology(&[broker.address()], &queue, &us, &scratch), &scratch);
+
         let points = Points::new("kept", 100, 1_000);
         plaintext(us.graphite(), &points, points.all()).unwrap();
         drained(&agent, "hub");
@@ -58,8 +61,11 @@ fn every_broker_keeps_metrics_until_a_consumer_comes() {
 #[test]
 fn a_queue_that_somebody_deletes_is_made_again_while_the_link_stays_up() {
     let mut broker = Broker::start(Kind::RabbitMq);
-    let (us, scratch, queue) = (NodeFixture::new("us"), Scratch::new("deleted"), fresh_queue("deleted"));
+    let us = NodeFixture::new("us");
+    let scratch = Scratch::new("deleted");
+    let queue = fresh_queue("deleted");
     let agent = us.start(&topology(&[broker.address()], &queue, &us, &scratch), &scratch);
+
     let [before, after] = ["before", "after"].map(|name| Points::new(name, 100, 1_000));
     plaintext(us.graphite(), &before, before.all()).unwrap();
     drained(&agent, "hub");
@@ -75,10 +81,13 @@ fn a_queue_that_somebody_deletes_is_made_again_while_the_link_stays_up() {
 #[cfg_attr(without = "debian13", ignore)]
 fn metrics_wait_until_somebody_makes_a_queue_that_rabbitmq_never_makes() {
     for kind in Kind::all().into_iter().filter(|kind| matches!(kind, Kind::RabbitMq | Kind::RabbitMq4)) {
-        let (broker, queue) = (Broker::shared(kind), fresh_queue("ready-made"));
-        let (us, scratch) = (NodeFixture::new("us"), Scratch::new("ready-made"));
+        let broker = Broker::shared(kind);
+        let queue = fresh_queue("ready-made");
+        let us = NodeFixture::new("us");
+        let scratch = Scratch::new("ready-made");
         let ready_made = format!("/amq{queue}");
         let agent = us.start(&topology(&[broker.address()], &ready_made, &us, &scratch), &scratch);
+
         let points = Points::new("waits", 100, 1_000);
         plaintext(us.graphite(), &points, points.all()).unwrap();
         until(LIMIT, "the missing queue in the status", || {
@@ -100,10 +109,14 @@ fn metrics_wait_while_the_node_of_a_classic_queue_is_down() {
     let mut cluster = Cluster::start(2);
     let [home, other] = cluster.addresses()[..] else { panic!("two nodes") };
     let connect = |address| Stomp::connect(address, &[("login", LOGIN), ("passcode", PASSCODE)]).unwrap();
-    let (us, scratch, queue) = (NodeFixture::new("us"), Scratch::new("classic"), fresh_queue("classic"));
+    let us = NodeFixture::new("us");
+    let scratch = Scratch::new("classic");
+    let queue = fresh_queue("classic");
+
     // The queue lives on the node that creates it.
     connect(home).send(&queue, b"").unwrap();
     let agent = us.start(&topology(&[other, home], &queue, &us, &scratch), &scratch);
+
     let [before, after] = ["before", "after"].map(|name| Points::new(name, 100, 1_000));
     plaintext(us.graphite(), &before, before.all()).unwrap();
     drained(&agent, "hub");
@@ -114,6 +127,7 @@ fn metrics_wait_while_the_node_of_a_classic_queue_is_down() {
         let error = agent.status()["links"][0]["last_error"].to_string();
         when(error.contains("is down or inaccessible"), error)
     });
+
     plaintext(us.graphite(), &after, after.all()).unwrap();
     cluster.restart(0);
     drained(&agent, "hub");

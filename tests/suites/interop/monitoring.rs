@@ -31,13 +31,15 @@ fn promtool(arguments: &[&str], input: &str) {
     // With the default setting, the rule tests spend much of their time in garbage collection.
     command.env("GOGC", "800");
     command.args(arguments).current_dir(deploy("prometheus"));
+
     let mut promtool =
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     promtool.stdin.take().unwrap().write_all(input.as_bytes()).unwrap();
     let output = promtool.wait_with_output().unwrap();
-    let said = [output.stdout, output.stderr].map(|text| String::from_utf8(text).unwrap());
-    assert!(output.status.success(), "{said:?}");
-    assert!(input.is_empty() || said == ["", ""], "{said:?}");
+
+    let outputs = [output.stdout, output.stderr].map(|text| String::from_utf8(text).unwrap());
+    assert!(output.status.success(), "{outputs:?}");
+    assert!(input.is_empty() || outputs == ["", ""], "{outputs:?}");
 }
 
 #[test]
@@ -51,53 +53,67 @@ fn each_alert_fires_resolves_and_survives_a_failed_scrape() {
 fn every_query_finds_data_in_a_mesh_with_a_cut_link() {
     let mut mesh = MonitoredMesh::start();
     let start = |version| Prometheus::start(version, &mesh.http(), &deploy("prometheus/rules.yaml"));
-    let all: Vec<Prometheus> = Version::all().into_iter().map(start).collect();
-    all.iter().for_each(|prometheus| every_query_finds_data(&mesh, prometheus));
-    mesh.pages().iter().for_each(|page| promtool(&["check", "metrics"], page));
+    let servers: Vec<Prometheus> = Version::all().into_iter().map(start).collect();
+
+    for prometheus in &servers {
+        every_query_finds_data(&mesh, prometheus);
+    }
+    for page in &mesh.pages() {
+        promtool(&["check", "metrics"], page);
+    }
 
     // A static target list contains no node names, and a dead node cannot report its name.
-    for prometheus in &all {
+    for prometheus in &servers {
         let name = "job_instance:packetboat_node:info{node='graphite'}";
         until(LIMIT, "the name of the consumer", || when(!prometheus.query(name).is_empty(), name));
     }
     mesh.kill_consumer();
-    for prometheus in &all {
+    for prometheus in &servers {
         let down = alert(prometheus, &[("alertname", "PacketboatDown"), ("node", "graphite")]);
         assert_eq!(down["labels"]["mesh"], "test");
     }
 }
 
 fn every_query_finds_data(mesh: &MonitoredMesh, prometheus: &Prometheus) {
-    let boards = ["mesh", "node"].map(Dashboard::read);
-    let of_panels = boards.iter().flat_map(Dashboard::panels).flat_map(|panel| panel.queries("expr"));
+    let dashboards = ["mesh", "node"].map(Dashboard::read);
+    let panel_queries = dashboards.iter().flat_map(Dashboard::panels).flat_map(|panel| panel.queries("expr"));
     let rules = prometheus.rules();
-    let of_rules = rules.iter().map(|rule| rule["query"].as_str().unwrap().to_owned());
-    let (for_errors, mut missing): (Vec<String>, Vec<String>) =
-        of_panels.map(|query| filled_in(&query)).chain(of_rules).partition(|query| is_for_errors(query));
+    let rule_queries = rules.iter().map(|rule| rule["query"].as_str().unwrap().to_owned());
+    let (error_queries, mut missing): (Vec<String>, Vec<String>) = panel_queries
+        .map(|query| filled_in(&query))
+        .chain(rule_queries)
+        .partition(|query| is_for_errors(query));
+
     until(LIMIT, "data for every query", || {
         mesh.send();
         missing.retain(|query| prometheus.query(query).is_empty());
         when(missing.is_empty(), missing.join("\n"))
     });
-    for_errors.iter().for_each(|query| drop(prometheus.query(query)));
+    // These queries may return nothing, but they must be valid.
+    for query in &error_queries {
+        prometheus.query(query);
+    }
 
     let down = alert(prometheus, &[("to", CUT_LINK)]);
     assert_eq!(down["labels"]["alertname"], "PacketboatLinkDown");
     let description = down["annotations"]["description"].as_str().unwrap();
     assert!(description.starts_with("Link archive on edge is not delivering."), "{description}");
 
-    for panel in boards.iter().flat_map(Dashboard::panels) {
+    for panel in dashboards.iter().flat_map(Dashboard::panels) {
         for target in panel.json["targets"].as_array().unwrap() {
             let legend = target["legendFormat"].as_str().unwrap_or_default();
             assert!(!legend.contains("{{instance}}"), "a legend shows an address: {target}");
-            let all = prometheus.query(&filled_in(target["expr"].as_str().unwrap()));
-            let is_named =
-                |series: &Value| ["edge", "eu", "graphite"].iter().any(|it| series["metric"]["node"] == *it);
-            assert!(!legend.contains("{{node}}") || all.iter().all(is_named), "{target}: {all:?}");
+
+            let results = prometheus.query(&filled_in(target["expr"].as_str().unwrap()));
+            let is_named = |series: &Value| {
+                ["edge", "eu", "graphite"].iter().any(|node| series["metric"]["node"] == *node)
+            };
+            assert!(!legend.contains("{{node}}") || results.iter().all(is_named), "{target}: {results:?}");
         }
     }
-    for board in &boards {
-        let choices = prometheus.query(&filled_in(board.choice_of_nodes()));
+
+    for dashboard in &dashboards {
+        let choices = prometheus.query(&filled_in(dashboard.choice_of_nodes()));
         assert!(choices.iter().any(|choice| choice["metric"]["node"] == "edge"), "{choices:?}");
     }
 }
@@ -106,11 +122,11 @@ fn every_query_finds_data(mesh: &MonitoredMesh, prometheus: &Prometheus) {
 fn alert(prometheus: &Prometheus, labels: &[(&str, &str)]) -> Value {
     until(LIMIT, &format!("an alert with {labels:?}"), || {
         let alerts: Vec<Value> = prometheus.rules().iter().flat_map(alerts_of).collect();
-        let found = alerts
+        let matching_alert = alerts
             .iter()
             .find(|alert| labels.iter().all(|&(label, value)| alert["labels"][label] == value))
             .cloned();
-        found.ok_or_else(|| format!("{alerts:?}"))
+        matching_alert.ok_or_else(|| format!("{alerts:?}"))
     })
 }
 
@@ -140,17 +156,22 @@ fn each_alert_leads_to_its_panel_and_to_its_section_of_the_runbook() {
     let mut sections: Vec<&str> = runbook.split("\n## ").skip(1).collect();
     let panels: Vec<String> =
         ["mesh", "node"].iter().flat_map(|name| Dashboard::read(name).addresses()).collect();
+
     for alert in prometheus.rules().iter().filter(|rule| rule["type"] == "alerting") {
-        let (name, annotations) = (alert["name"].as_str().unwrap(), &alert["annotations"]);
+        let name = alert["name"].as_str().unwrap();
+        let annotations = &alert["annotations"];
         let section = sections.iter().position(|section| section.lines().next() == Some(name));
         let section = sections.remove(section.unwrap_or_else(|| panic!("no section for {name}")));
+
         let commands = section.split("```").nth(1).map_or(0, |commands| commands.lines().count() - 1);
         assert_eq!(commands, 3, "the commands for {name}");
         for part in ["**Meaning:** ", "**Impact:** ", "**Resolution:** "] {
             assert!(section.contains(part), "{name} lacks {part}");
         }
+
         let description = annotations["description"].as_str().unwrap();
         assert!(description.contains("$labels.node"), "{name} does not name its node");
+
         let [runbook, panel] = ["runbook_url", "dashboard_url"].map(|key| annotations[key].as_str().unwrap());
         assert!(
             runbook.ends_with(&format!("/docs/runbook.md{{{{ end }}}}#{}", name.to_lowercase())),
@@ -159,6 +180,7 @@ fn each_alert_leads_to_its_panel_and_to_its_section_of_the_runbook() {
         let panel = panel.split('&').next().unwrap();
         assert!(panels.iter().any(|address| panel.ends_with(address)), "no panel {panel}");
     }
+
     assert_eq!(sections, [""; 0], "sections without an alert");
 }
 
@@ -171,11 +193,13 @@ fn graphite_web_draws_every_graph() {
             ["edge", "eu"].map(file).into_iter().filter(|file| !file.exists()).collect();
         when(missing.is_empty(), format!("{missing:?}"))
     });
+
     let dashboard = Dashboard::read("graphite");
     let targets = dashboard.panels().into_iter().flat_map(|panel| panel.queries("target"));
     let mut draw = Command::new("/usr/bin/python3");
     draw.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/fixtures/graphite/draw.py")).arg(mesh.carbon.storage());
     draw.arg(deploy("graphite-web/packetboat.json")).args(targets.map(|target| target.replace("$node", "*")));
+
     until(LIMIT, "values in every graph", || {
         let output = draw.output().unwrap();
         assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));

@@ -19,8 +19,10 @@ fn a_plugin_with_an_update_rate_does_not_run_at_each_poll() {
         runs.display()
     );
     let plugins = [("daily".to_owned(), daily), ("usual".to_owned(), "echo a.value 1".to_owned())];
+
     let node = MuninNode::start("web1", &plugins);
     let agent = OpenAgent::start(scratch, &[&format!("poll: {{ munin: '{}', every: 10s }}", node.address())]);
+
     until(LIMIT, "three polls", || when(agent.stored().matches(".usual.").count() >= 3, agent.stored()));
     assert_eq!(agent.stored().matches(".daily.").count(), 1);
     assert_eq!(

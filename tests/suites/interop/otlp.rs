@@ -32,14 +32,17 @@ struct Site {
 impl Site {
     /// `edge` and `hub` contain extra topology keys for the agents.
     fn start(listener: &str, edge: &[&str], hub: &[&str]) -> Self {
-        let (scratch, ports) = (Scratch::new("otlp"), [Port::free(), Port::free()]);
+        let scratch = Scratch::new("otlp");
+        let ports = [Port::free(), Port::free()];
         let fixtures = ["edge", "hub"].map(NodeFixture::new);
+
         let listen = format!("listen: {{ {listener}: ['{}', '{}'],", ports[0].address(), ports[1].address());
         let text = format!(
             "mesh: test\nself_metrics: off\nqueues: {{ /queue/small: {{ max_size: 16MiB }} }}\nagents:\n{}{}",
             fixtures[0].entry(&scratch, &[edge, &["forward: hub"]].concat()).replace("listen: {", &listen),
             fixtures[1].entry(&scratch, hub)
         );
+
         Self {
             edge: fixtures[0].start(&scratch.write("topology.yaml", &text), &scratch),
             ports,
@@ -54,7 +57,7 @@ impl Site {
 
     /// Starts a program that is configured with only the endpoint and its `name`. It exits after `seconds`.
     fn run(&self, name: &str, program: &mut Command, scheme: &str, seconds: usize) -> Process {
-        let port = self.ports[usize::from(name != "grpc")].number();
+        let port = if name == "grpc" { self.ports[0].number() } else { self.ports[1].number() };
         program.current_dir(FOLDER).arg(seconds.to_string()).env("OTEL_SERVICE_NAME", name);
         program.env("OTEL_EXPORTER_OTLP_ENDPOINT", format!("{scheme}://localhost:{port}"));
         Process::spawn(name, program, &self.scratch.path().join(format!("{name}.log")))
@@ -62,12 +65,17 @@ impl Site {
 
     /// Returns the response's status, `Retry-After` header and body.
     fn post(&self, path: &str, headers: &[(&str, &str)], body: impl AsRef<[u8]>) -> (u16, String, Value) {
-        let request = ureq::post(format!("http://{}{path}", self.ports[1].address()))
+        let mut request = ureq::post(format!("http://{}{path}", self.ports[1].address()))
             .header("content-type", "application/json");
-        let request = headers.iter().fold(request, |request, (name, value)| request.header(*name, *value));
-        let mut answer = request.config().http_status_as_error(false).build().send(body.as_ref()).unwrap();
-        let pause = answer.headers().get("retry-after").map_or("", |it| it.to_str().unwrap()).to_owned();
-        (answer.status().as_u16(), pause, serde_json::from_reader(answer.body_mut().as_reader()).unwrap())
+        for &(name, value) in headers {
+            request = request.header(name, value);
+        }
+        let mut response = request.config().http_status_as_error(false).build().send(body.as_ref()).unwrap();
+
+        let retry_after =
+            response.headers().get("retry-after").map_or("", |value| value.to_str().unwrap()).to_owned();
+        let json = serde_json::from_reader(response.body_mut().as_reader()).unwrap();
+        (response.status().as_u16(), retry_after, json)
     }
 
     fn command(&self, words: &[&str]) -> String {
@@ -96,13 +104,16 @@ fn link_to(database: &Database) -> String {
 
 /// Returns the samples and the exemplars of every series.
 fn content(database: &Database) -> BTreeSet<String> {
-    let ask = |(path, list): (&str, &str)| {
+    let mut content = BTreeSet::new();
+    for (path, pointer) in [("query", "/data/result"), ("query_exemplars", "/data")] {
         let request = ureq::get(format!("http://{}/api/v1/{path}", database.address()));
-        let mut answer = request.query("query", "{__name__!=''}[1h]").call().unwrap();
-        let answer: Value = serde_json::from_reader(answer.body_mut().as_reader()).unwrap();
-        Vec::from_iter(answer.pointer(list).unwrap().as_array().unwrap().iter().map(Value::to_string))
-    };
-    [("query", "/data/result"), ("query_exemplars", "/data")].into_iter().flat_map(ask).collect()
+        let mut response = request.query("query", "{__name__!=''}[1h]").call().unwrap();
+        let json: Value = serde_json::from_reader(response.body_mut().as_reader()).unwrap();
+
+        let series = json.pointer(pointer).unwrap().as_array().unwrap();
+        content.extend(series.iter().map(Value::to_string));
+    }
+    content
 }
 
 #[test]
@@ -121,29 +132,31 @@ fn prometheus_makes_the_same_series_of_the_same_requests() {
             &[&format!("forward: {}", link_to(&database))],
         );
         let hub = site.start_hub();
-        let addresses = [site.ports[0].address(), oracle.address()].map(|it| it.to_string());
-        let sent = Process::command(python())
+
+        let addresses = [site.ports[0].address(), oracle.address()].map(|address| address.to_string());
+        let output = Process::command(python())
             .arg(format!("{FOLDER}/generated.py"))
             .args(addresses)
             .output()
             .unwrap();
-        assert!(sent.status.success(), "{}", String::from_utf8_lossy(&sent.stderr));
+        assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
         drained(&site.edge, "hub");
         drained(&hub, "db");
-        let [expected, found] = [&oracle, &database].map(content);
+
+        let [expected, actual] = [&oracle, &database].map(content);
+        assert!(expected.len() > 1000);
+        for part in ["\"histograms\"", "trace_id", "target_info"] {
+            assert!(expected.iter().any(|series| series.contains(part)));
+        }
+
+        let format_difference = |set: &BTreeSet<String>, other| {
+            set.difference(other).take(4).cloned().collect::<Vec<_>>().join("\n")
+        };
         assert!(
-            expected.len() > 1000
-                && ["\"histograms\"", "trace_id", "target_info"]
-                    .iter()
-                    .all(|part| expected.iter().any(|it| it.contains(part)))
-        );
-        let only =
-            |one: &BTreeSet<String>, other| Vec::from_iter(one.difference(other).take(4).cloned()).join("\n");
-        assert!(
-            expected == found,
+            expected == actual,
             "{names} lacks:\n{}\nand has:\n{}",
-            only(&expected, &found),
-            only(&found, &expected)
+            format_difference(&expected, &actual),
+            format_difference(&actual, &expected)
         );
     }
 }
@@ -151,10 +164,12 @@ fn prometheus_makes_the_same_series_of_the_same_requests() {
 #[test]
 #[cfg_attr(any(without = "javaagent", without = "testing"), ignore)]
 fn the_sdks_reach_prometheus_and_carbon_through_an_outage() {
-    let (database, carbon) = (Database::start(Kind::Prometheus3), Carbon::start());
+    let database = Database::start(Kind::Prometheus3);
+    let carbon = Carbon::start();
     let forward =
         format!("forward: [{}, {{ name: g, to: 'graphite://{}' }}]", link_to(&database), carbon.address());
     let mut site = Site::start("otlp", &[], &[&forward]);
+
     // Each SDK exports once a minute and at exit.
     let seconds = short_or_full(0, 130);
     let run = |name, program: &mut Command| site.run(name, program, "http", seconds);
@@ -164,17 +179,12 @@ fn the_sdks_reach_prometheus_and_carbon_through_an_outage() {
         run("node", Process::command("/usr/bin/node").env("NODE_PATH", node_js::modules()).arg("program.js")),
     ];
     let mut expected = Vec::from(["grpc", "http", "node"].map(|job| ("shop_orders_total;country=de", job)));
+
     let agent = programs::java_agent();
     let mut compiler = Process::command("javac");
-    assert!(
-        compiler
-            .arg("-d")
-            .arg(site.scratch.path())
-            .arg(format!("{FOLDER}/Program.java"))
-            .status()
-            .unwrap()
-            .success()
-    );
+    compiler.arg("-d").arg(site.scratch.path()).arg(format!("{FOLDER}/Program.java"));
+    assert!(compiler.status().unwrap().success());
+
     let mut java = Process::command("java");
     java.arg(format!("-javaagent:{}", agent.display())).arg("-cp").arg(site.scratch.path()).arg("Program");
     // The Java agent stops measuring the JVM before its last export.
@@ -183,11 +193,13 @@ fn the_sdks_reach_prometheus_and_carbon_through_an_outage() {
     until(LIMIT, "the exports of Java", || {
         when(site.command(&["spool", "export"]).matches("jvm_cpu_count").count() > seconds / 60, java.log())
     });
+
     // A running JVM would add series while the test compares the databases.
     drop(java);
     expected.push(("jvm_cpu_count", "java"));
-    let logs = String::from_iter(programs.into_iter().map(ends));
+    let logs: String = programs.into_iter().map(ends).collect();
     assert_eq!(site.edge.status()["troubled_clients"], json!([]));
+
     site.edge.kill();
     let hub = site.start_hub();
     site.edge.restart();
@@ -197,33 +209,40 @@ fn the_sdks_reach_prometheus_and_carbon_through_an_outage() {
 
     let samples = database.samples();
     for (name, job) in expected {
-        let found =
-            samples.iter().find(|(it, _)| it.starts_with(name) && it.ends_with(&format!(";job={job}")));
-        let (_, values) = found.unwrap_or_else(|| panic!("no {name} of {job}: {logs}"));
+        let series =
+            samples.iter().find(|(key, _)| key.starts_with(name) && key.ends_with(&format!(";job={job}")));
+        let (_, values) = series.unwrap_or_else(|| panic!("no {name} of {job}: {logs}"));
         assert!(
-            values.len() > seconds / 60 && values.values().all(|&it| it == 7.0 || job == "java"),
+            values.len() > seconds / 60 && values.values().all(|&value| value == 7.0 || job == "java"),
             "{job}: {values:?}"
         );
     }
+
     until(LIMIT, "each series in carbon", || {
-        let files =
-            carbon.whisper().all().into_iter().filter(|(file, _)| file.iter().any(|it| it == "_tagged"));
-        let filled = files.filter(|(_, values)| !values.is_empty()).count();
-        when(filled == samples.len(), format!("{filled} of {}", samples.len()))
+        let files = carbon
+            .whisper()
+            .all()
+            .into_iter()
+            .filter(|(file, _)| file.iter().any(|component| component == "_tagged"));
+        let files_with_values = files.filter(|(_, values)| !values.is_empty()).count();
+        when(files_with_values == samples.len(), format!("{files_with_values} of {}", samples.len()))
     });
 }
 
 #[test]
 fn a_user_sends_over_tls_and_graphite_gets_paths() {
-    let (scratch, carbon) = (Scratch::new("otlp-tls"), Carbon::start());
+    let scratch = Scratch::new("otlp-tls");
+    let carbon = Carbon::start();
     let authority = Authority::new(scratch.path(), "ca");
-    let own = authority.sign("edge", &["DNS:localhost"], 30);
+    let certificate = authority.sign("edge", &["DNS:localhost"], 30);
+
     let mut hash =
         Command::new(binary()).arg("passcode").stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
     hash.stdin.take().unwrap().write_all(b"correct horse").unwrap();
     let hash = String::from_utf8(hash.wait_with_output().unwrap().stdout).unwrap();
+
     let edge: [&str; 4] = [
-        &format!("tls: {{ cert: {}, key: {} }}", own.cert.display(), own.key.display()),
+        &format!("tls: {{ cert: {}, key: {} }}", certificate.cert.display(), certificate.key.display()),
         &format!(
             "users: {{ web: {{ passcode_hash: '{}', send: /queue/graphite, prefixes: [grpc., http.] }} }}",
             hash.trim()
@@ -237,6 +256,7 @@ fn a_user_sends_over_tls_and_graphite_gets_paths() {
         &[&format!("forward: {{ name: g, to: 'graphite://{}' }}", carbon.address())],
     );
     let _hub = site.start_hub();
+
     let run = |name, protocol, headers| {
         let mut program = in_python();
         program
@@ -244,20 +264,24 @@ fn a_user_sends_over_tls_and_graphite_gets_paths() {
             .env("OTEL_EXPORTER_OTLP_PROTOCOL", protocol);
         ends(site.run(name, program.env("OTEL_EXPORTER_OTLP_HEADERS", headers), "https", 0))
     };
+
     run("nobody", "grpc", "");
     assert!(site.edge.status()["troubled_clients"].to_string().contains("OTEL_EXPORTER_OTLP_HEADERS"));
+
     let login = "authorization=Basic%20d2ViOmNvcnJlY3QgaG9yc2U=";
     let logs = [("other", "grpc"), ("grpc", "grpc"), ("http", "http/protobuf")]
         .map(|(name, protocol)| run(name, protocol, login));
+
     let host = rustix::system::uname()
         .nodename()
         .to_string_lossy()
-        .replace(|it: char| !it.is_alphanumeric() && it != '-', "_");
+        .replace(|character: char| !character.is_alphanumeric() && character != '-', "_");
     for (path, value) in
         [(&format!("grpc.{host}.shop.orders.country.de"), 7.0), (&format!("web.{host}.shop.wait.sum"), 0.25)]
     {
         assert_eq!(until(LIMIT, path, || carbon.whisper().first(path).ok_or(logs.concat())).1, value);
     }
+
     assert!(
         site.edge.metrics().get("packetboat_rejected_metrics_total{input=\"otlp\",reason=\"not_allowed\"}")
             > Some(0.0)
@@ -269,7 +293,7 @@ fn request(metrics: impl IntoIterator<Item = (u8, String)>) -> String {
         let point = json!({ "timeUnixNano": "1700000000000000000", "asInt": 1, "attributes": [{ "key": "b", "value": { "stringValue": label } }] });
         json!({ "name": "a", "sum": { "aggregationTemporality": temporality, "dataPoints": [point] } })
     };
-    json!({ "resourceMetrics": [{ "scopeMetrics": [{ "metrics": Vec::from_iter(metrics.into_iter().map(metric)) }] }] }).to_string()
+    json!({ "resourceMetrics": [{ "scopeMetrics": [{ "metrics": metrics.into_iter().map(metric).collect::<Vec<_>>() }] }] }).to_string()
 }
 
 #[test]
@@ -277,13 +301,15 @@ fn the_answers_follow_the_specification() {
     let site = Site::start("otlp", &[], &[]);
     let post = |headers: &[_], body: &str| site.post("/v1/metrics", headers, body);
     assert_eq!(post(&[], "{}"), (200, String::new(), json!({})));
+
     for _repeat in 0..2 {
-        let (status, _, answer) =
+        let (status, _, response) =
             post(&[], &request([(1, 1), (2, 1), (2, 20_000)].map(|(kind, bytes)| (kind, "c".repeat(bytes)))));
-        assert_eq!((status, &answer["partialSuccess"]["rejectedDataPoints"]), (200, &json!("2")));
-        assert!(answer.to_string().contains("TEMPORALITY_PREFERENCE=cumulative"), "{answer}");
+        assert_eq!((status, &response["partialSuccess"]["rejectedDataPoints"]), (200, &json!("2")));
+        assert!(response.to_string().contains("TEMPORALITY_PREFERENCE=cumulative"), "{response}");
         assert_eq!(site.command(&["spool", "export"]), "a;b=c 1 1700000000.000\n");
     }
+
     let statuses = [
         post(&[], "{\"resourceMetrics\": 1}"),
         post(&[("content-encoding", "gzip")], "no body of gzip"),
@@ -296,13 +322,15 @@ fn the_answers_follow_the_specification() {
     let mut random = tests::seeded();
     let mut bulky =
         || request((0..200).map(|_| (2, (0..120).map(|_| format!("{:032x}", random.u128(..))).collect())));
-    let full = (0..1000)
+    let (status, retry_after, response) = (0..1000)
         .map(|_| post(&[("packetboat-queue", "/queue/small")], &bulky()))
-        .find(|it| it.0 != 200)
+        .find(|(status, ..)| *status != 200)
         .unwrap();
-    assert_eq!((full.0, &*full.1, &full.2["code"]), (503, "2", &json!(14)));
+    assert_eq!((status, &*retry_after, &response["code"]), (503, "2", &json!(14)));
+
     site.command(&["drain", "--timeout", "1ms"]);
     until(LIMIT, "a refusal", || when(post(&[], "{}").0 == 503, "taken"));
+
     let program = site.run("grpc", &mut in_python(), "http", 0);
     until(LIMIT, "a retry", || {
         when(
@@ -317,6 +345,7 @@ fn a_body_that_unpacks_beyond_the_memory_is_refused() {
     let site = Site::start("otlp", &[], &[]);
     let cap = ["--pid", &site.edge.id().to_string(), &format!("--data={}", 256 << 20)];
     assert!(Command::new("prlimit").args(cap).status().unwrap().success());
+
     let body = Command::new("sh").args(["-c", "head -c 512M /dev/zero | gzip -1"]).output().unwrap().stdout;
     assert_eq!(site.post("/v1/metrics", &[("content-encoding", "gzip")], body).0, 413);
     assert_eq!(site.post("/v1/metrics", &[], request([(2, "c".to_owned())])).0, 200);
@@ -328,6 +357,7 @@ fn a_late_point_leaves_no_target_info_aside() {
     let database = Database::start_upstream("global: {}");
     let site = Site::start("otlp", &[], &[&format!("forward: {}", link_to(&database))]);
     let hub = site.start_hub();
+
     let attributes = ["service.name", "os"].map(|key| json!({ "key": key, "value": { "stringValue": "a" } }));
     for (name, age_ms) in [("prompt", 0), ("late", 600_000)] {
         let point =
@@ -338,22 +368,23 @@ fn a_late_point_leaves_no_target_info_aside() {
         drained(&site.edge, "hub");
         drained(&hub, "db");
     }
+
     assert_eq!(database.samples().len(), 3);
     assert_eq!(hub.metrics().sum("packetboat_rejected_metrics_total"), Some(0.0));
 }
 
 /// A request from 30 resources that differ only in `attribute`. Each has one point for each name and time in `points`.
 fn of_targets(attribute: &str, points: &[(&str, i64)]) -> String {
-    let metrics = Vec::from_iter(points.iter().map(|(name, time_ms)| {
+    let metrics: Vec<_> = points.iter().map(|(name, time_ms)| {
         json!({ "name": name, "gauge": { "dataPoints": [{ "asInt": 1, "timeUnixNano": time_ms * 1_000_000 }] } })
-    }));
+    }).collect();
     let resource = |number: u32| {
         let attributes = [("service.name", 0), ("os", 0), (attribute, number)];
         let attributes = attributes
             .map(|(key, value)| json!({ "key": key, "value": { "stringValue": value.to_string() } }));
         json!({ "resource": { "attributes": attributes }, "scopeMetrics": [{ "metrics": metrics }] })
     };
-    json!({ "resourceMetrics": Vec::from_iter((0..30).map(resource)) }).to_string()
+    json!({ "resourceMetrics": (0..30).map(resource).collect::<Vec<_>>() }).to_string()
 }
 
 #[test]
@@ -361,25 +392,23 @@ fn of_targets(attribute: &str, points: &[(&str, i64)]) -> String {
 fn points_that_lag_behind_others_cause_no_rejected_request() {
     let database = Database::start_upstream("global: {}");
     let site = Site::start("otlp", &[], &[&format!("forward: {}", link_to(&database))]);
-    let (hub, first_ms) = (site.start_hub(), forwarder::Clock::system().now_ms() - 60_000);
-    let rejected = Vec::from_iter((first_ms..).step_by(5000).take(6).map(|time_ms| {
-        site.post(
-            "/v1/metrics",
-            &[],
-            of_targets("service.instance.id", &[("up", time_ms), ("late", time_ms - 15_000)]),
-        );
+    let hub = site.start_hub();
+    let first_ms = forwarder::Clock::system().now_ms() - 60_000;
+
+    let mut rejection_counters: Vec<String> = Vec::new();
+    for time_ms in (first_ms..).step_by(5000).take(6) {
+        let request = of_targets("service.instance.id", &[("up", time_ms), ("late", time_ms - 15_000)]);
+        site.post("/v1/metrics", &[], request);
         drained(&site.edge, "hub");
         drained(&hub, "db");
-        let page = ureq::get(format!("http://{}/metrics", database.address()))
-            .call()
-            .unwrap()
-            .body_mut()
-            .read_to_string()
-            .unwrap();
-        String::from_iter(page.lines().filter(|it| it.contains("code=\"400\"")))
-    }));
-    assert_eq!(rejected[0], rejected[5], "only the probes at the start are rejected");
-    assert_eq!(database.samples().values().map(|it| it.len()).sum::<usize>(), 30 * (6 + 6 + 7));
+
+        let mut response = ureq::get(format!("http://{}/metrics", database.address())).call().unwrap();
+        let metrics = response.body_mut().read_to_string().unwrap();
+        rejection_counters.push(metrics.lines().filter(|line| line.contains("code=\"400\"")).collect());
+    }
+
+    assert_eq!(rejection_counters[0], rejection_counters[5], "only the probes at the start are rejected");
+    assert_eq!(database.samples().values().map(|samples| samples.len()).sum::<usize>(), 30 * (6 + 6 + 7));
 }
 
 #[test]
@@ -387,6 +416,7 @@ fn a_collision_names_the_attribute_to_promote() {
     let site = Site::start("otlp", &["otlp_promote_resource_attributes: host.name"], &["serve: true"]);
     let post =
         |attribute| site.post("/v1/metrics", &[], of_targets(attribute, &[("up", 1_700_000_000_000)])).2;
+
     assert_eq!(post("host.name"), json!({}));
     assert!(post("container.name").to_string().contains("add container.name"));
     let status = site.edge.status()["problems"].to_string();

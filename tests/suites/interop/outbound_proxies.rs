@@ -50,7 +50,9 @@ struct RealProxy {
 
 impl RealProxy {
     fn start(kind: Kind, allowed: &[u16]) -> Self {
-        let (scratch, port) = (Scratch::new("proxy"), Port::free());
+        let scratch = Scratch::new("proxy");
+        let port = Port::free();
+
         scratch.write("hosts", &format!("127.0.0.1 {FAR}\n"));
         scratch.write("passwd", "me:x:4711:4711::/:/bin/false\nnobody:x:65534:65534::/:/bin/false\n");
         scratch.write("group", "me:x:4711:\nnogroup:x:65534:\n");
@@ -58,6 +60,7 @@ impl RealProxy {
         scratch.write("users", &format!("me:{HASH}\n"));
         scratch.write("proxy.conf", &configuration(kind, port.number(), allowed, scratch.path()));
         let passcode_file = scratch.write("proxy.passcode", &format!("{PASSCODE}\n"));
+
         Self { kind, process: spawn(kind, &port, scratch.path()), port, passcode_file, scratch }
     }
 
@@ -90,23 +93,25 @@ impl RealProxy {
     fn tunnel(&self, port: u16) -> TcpStream {
         let mut stream = TcpStream::connect(self.port.address()).unwrap();
         stream.set_read_timeout(Some(LIMIT)).unwrap();
-        let mut ask = |request: &[u8], answer_bytes| {
+
+        let mut exchange = |request: &[u8], response_len| {
             stream.write_all(request).unwrap();
-            let mut answer = vec![0; answer_bytes];
-            stream.read_exact(&mut answer).unwrap();
-            answer
+            let mut response = vec![0; response_len];
+            stream.read_exact(&mut response).unwrap();
+            response
         };
+
         if self.kind == Kind::Dante {
-            ask(b"\x05\x01\x02", 2);
-            ask(format!("\x01\x02me\x0b{PASSCODE}").as_bytes(), 2);
-            assert_eq!(ask(&[&[5, 1, 0, 1, 127, 0, 0, 1][..], &port.to_be_bytes()].concat(), 10)[1], 0);
+            exchange(b"\x05\x01\x02", 2);
+            exchange(format!("\x01\x02me\x0b{PASSCODE}").as_bytes(), 2);
+            assert_eq!(exchange(&[&[5, 1, 0, 1, 127, 0, 0, 1][..], &port.to_be_bytes()].concat(), 10)[1], 0);
         } else {
             let request =
                 format!("CONNECT {FAR}:{port} HTTP/1.1\r\nProxy-Authorization: Basic {BASIC}\r\n\r\n");
-            let mut head = ask(request.as_bytes(), 12);
+            let mut head = exchange(request.as_bytes(), 12);
             assert!(head.ends_with(b" 200"));
             while !head.ends_with(b"\r\n\r\n") {
-                head.extend(ask(b"", 1));
+                head.extend(exchange(b"", 1));
             }
         }
         stream
@@ -122,24 +127,24 @@ impl Drop for RealProxy {
 }
 
 fn configuration(kind: Kind, port: u16, allowed: &[u16], dir: &Path) -> String {
-    let each = |line: fn(&u16) -> String| allowed.iter().map(line).collect::<String>();
+    let per_port = |line: fn(&u16) -> String| allowed.iter().map(line).collect::<String>();
     let dir = dir.display();
     match kind {
         Kind::Tinyproxy => format!(
             "Listen 127.0.0.1\nPort {port}\nTimeout 600\nBasicAuth me {PASSCODE}\n{}",
-            each(|port| format!("ConnectPort {port}\n"))
+            per_port(|port| format!("ConnectPort {port}\n"))
         ),
         Kind::Squid => format!(
             "http_port 127.0.0.1:{port}\nvisible_hostname proxy\nhosts_file {dir}/hosts\ndns_nameservers 127.0.0.1
 pid_filename none\naccess_log none\ncache_log /dev/null\npinger_enable off\nshutdown_lifetime 0 seconds
 auth_param basic program /usr/lib/squid/basic_ncsa_auth {dir}/users\nacl users proxy_auth REQUIRED
 {}http_access deny !SSL_ports\nhttp_access allow users\nhttp_access deny all\n",
-            each(|port| format!("acl SSL_ports port {port}\n"))
+            per_port(|port| format!("acl SSL_ports port {port}\n"))
         ),
         Kind::Dante => format!(
             "logoutput: stderr\ninternal: 127.0.0.1 port = {port}\nexternal: 127.0.0.1\nsocksmethod: username
 client pass {{ from: 127.0.0.0/8 to: 127.0.0.0/8 }}\n{}",
-            each(|port| format!("socks pass {{ from: 127.0.0.0/8 to: 127.0.0.0/8 port = {port} }}\n"))
+            per_port(|port| format!("socks pass {{ from: 127.0.0.0/8 to: 127.0.0.0/8 port = {port} }}\n"))
         ),
     }
 }
@@ -151,10 +156,12 @@ fn spawn(kind: Kind, port: &Port, dir: &Path) -> Process {
     if geteuid().is_root() {
         proxy.args(["--reuid", "65534", "--regid", "65534", "--clear-groups"]);
     }
+
     proxy.args(["--pdeathsig", "KILL", "--", "env", "LD_PRELOAD=libnss_wrapper.so"]);
     for file in ["hosts", "passwd", "group", "shadow"] {
         proxy.env(format!("NSS_WRAPPER_{}", file.to_uppercase()), dir.join(file));
     }
+
     match kind {
         Kind::Tinyproxy => proxy.args(["tinyproxy", "-d", "-c"]),
         Kind::Squid => {
@@ -162,6 +169,7 @@ fn spawn(kind: Kind, port: &Port, dir: &Path) -> Process {
         }
         Kind::Dante => proxy.args(["/usr/sbin/danted", "-f"]),
     };
+
     let process =
         Process::spawn(&format!("{kind:?}"), proxy.arg(dir.join("proxy.conf")), &dir.join("proxy.log"));
     until(LIMIT, "the proxy to listen", || TcpStream::connect(port.address()));
@@ -173,8 +181,10 @@ fn topology(scratch: &Scratch, file: &str, nodes: &str) -> PathBuf {
 }
 
 /// An agent as other hosts see it.
-fn far_agent(name: &str, listener: &str, port: u16, rest: &str) -> String {
-    format!("  {name}: {{ host: {FAR}, open: true, listen: {{ {listener}: '0.0.0.0:{port}' }}, {rest} }}\n")
+fn far_agent(name: &str, listener: &str, port: u16, extra_keys: &str) -> String {
+    format!(
+        "  {name}: {{ host: {FAR}, open: true, listen: {{ {listener}: '0.0.0.0:{port}' }}, {extra_keys} }}\n"
+    )
 }
 
 fn to_graphite(sink: &Sink) -> String {
@@ -198,50 +208,64 @@ fn fails_with(node: &Packetboat, text: &str) {
 /// The line of `topology check --node edge` about its upstream.
 fn checked(file: &Path) -> String {
     let output = command(&["topology", "check", file.to_str().unwrap(), "--node", "edge"]);
-    let said = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
-    said.lines().find(|line| line.contains(" upstream ")).unwrap_or(&said).to_owned()
+    let report = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+    report.lines().find(|line| line.contains(" upstream ")).unwrap_or(&report).to_owned()
 }
 
 #[test]
 fn a_link_with_tls_outlasts_a_wrong_passcode_and_a_restart_of_each_proxy() {
     for kind in KINDS {
-        let (scratch, sink, tls_port) = (Scratch::new("through"), Sink::alone(), Port::free());
+        let scratch = Scratch::new("through");
+        let sink = Sink::alone();
+        let tls_port = Port::free();
         let [edge, hub] = ["edge", "hub"].map(NodeFixture::new);
         let mut proxy = RealProxy::start(kind, &[tls_port.number()]);
+
         let authority = Authority::new(scratch.path(), "ca");
-        let signed = authority.sign("hub", &[&format!("DNS:{FAR}")], 30);
-        let tls = format!("tls: {{ cert: {}, key: {} }}", signed.cert.display(), signed.key.display());
+        let certificate = authority.sign("hub", &[&format!("DNS:{FAR}")], 30);
+        let tls =
+            format!("tls: {{ cert: {}, key: {} }}", certificate.cert.display(), certificate.key.display());
         let entry = hub.entry(&scratch, &[&tls, &to_graphite(&sink)]);
         let entry = entry.replace("listen: {", &format!("listen: {{ stomp+tls: '{}',", tls_port.address()));
         let _hub = hub.start(&topology(&scratch, "hub.yaml", &format!("agents:\n{entry}")), &scratch);
+
         let link =
             format!("forward: {{ to: hub, tls: {{ ca: {} }}, {} }}", authority.pem().display(), proxy.key());
-        let far = far_agent("hub", "stomp+tls", tls_port.number(), &tls);
-        let file =
-            topology(&scratch, "edge.yaml", &format!("agents:\n{far}{}", edge.entry(&scratch, &[&link])));
+        let remote_hub = far_agent("hub", "stomp+tls", tls_port.number(), &tls);
+        let file = topology(
+            &scratch,
+            "edge.yaml",
+            &format!("agents:\n{remote_hub}{}", edge.entry(&scratch, &[&link])),
+        );
 
         proxy.scratch.write("proxy.passcode", "wrong-sesame\n");
-        let (agent, points) = (edge.start(&file, &scratch), Points::new("through", 100, 20_000));
+        let agent = edge.start(&file, &scratch);
+        let points = Points::new("through", 100, 20_000);
         plaintext(edge.graphite(), &points, 0..10_000).unwrap();
         fails_with(&agent, &format!("write the proxy passcode for me to {}", proxy.passcode_file.display()));
+
         proxy.scratch.write("proxy.passcode", PASSCODE);
         until(LIMIT, "the first half", || when(sink.ledger().distinct() == 10_000, sink.ledger().distinct()));
-        let said = checked(&file);
-        assert!(said.starts_with("ok") && said.contains(&format!(" through {} ", proxy.url())), "{said}");
+        let report = checked(&file);
+        assert!(
+            report.starts_with("ok") && report.contains(&format!(" through {} ", proxy.url())),
+            "{report}"
+        );
 
         proxy.stop();
         fails_with(&agent, &format!("the connection to the proxy {} failed: cannot reach", proxy.url()));
         plaintext(edge.graphite(), &points, 10_000..20_000).unwrap();
         proxy.start_again();
         arrived(&sink, &points);
-        let shown = format!("{}{}", agent.log(), agent.status());
-        assert!(!shown.contains("sesame") && !shown.contains(BASIC), "{shown}");
+
+        let diagnostics = format!("{}{}", agent.log(), agent.status());
+        assert!(!diagnostics.contains("sesame") && !diagnostics.contains(BASIC), "{diagnostics}");
     }
 }
 
 #[test]
 fn a_check_names_the_half_that_fails_and_the_answer_of_each_proxy() {
-    for (kind, without_login, wrong_login, forbidden, away) in [
+    for (kind, without_login, wrong_login, forbidden, unreachable) in [
         (Kind::Tinyproxy, "returned 407", "returned 401", "returned 403", "returned 500"),
         (Kind::Squid, "returned 407", "returned 407", "returned 403", "returned 503"),
         (
@@ -252,24 +276,29 @@ fn a_check_names_the_half_that_fails_and_the_answer_of_each_proxy() {
             "returned SOCKS code 5",
         ),
     ] {
-        let (scratch, edge, allowed, other) =
-            (Scratch::new("halves"), NodeFixture::new("edge"), Port::free(), Port::free());
+        let scratch = Scratch::new("halves");
+        let edge = NodeFixture::new("edge");
+        let allowed = Port::free();
+        let other = Port::free();
         let proxy = RealProxy::start(kind, &[allowed.number()]);
-        let check = |key: &str, port: &Port, half: &str, answer: &str, remedy: &str| {
+
+        let check = |key: &str, port: &Port, half: &str, response: &str, remedy: &str| {
             let entry = edge.entry(&scratch, &[&format!("forward: {{ to: mq, {key} }}")]);
             let nodes = format!(
                 "brokers: {{ mq: {{ urls: ['stomp://{FAR}:{}'] }} }}\nagents:\n{entry}",
                 port.number()
             );
-            let said = checked(&topology(&scratch, "edge.yaml", &nodes));
+
+            let report = checked(&topology(&scratch, "edge.yaml", &nodes));
             let parts = [
                 "FAULT",
                 &format!("the connection {half} the proxy {}", proxy.url()),
-                &format!("failed: the proxy {answer}"),
+                &format!("failed: the proxy {response}"),
                 remedy,
             ];
-            assert!(parts.iter().all(|part| said.contains(part)) && !said.contains("sesame"), "{said}");
+            assert!(parts.iter().all(|part| report.contains(part)) && !report.contains("sesame"), "{report}");
         };
+
         check(
             &format!("proxy: '{}'", proxy.url()),
             &allowed,
@@ -279,7 +308,8 @@ fn a_check_names_the_half_that_fails_and_the_answer_of_each_proxy() {
         );
         let rule = if kind == Kind::Dante { "add a proxy rule" } else { "squid allows only 443" };
         check(&proxy.key(), &other, "from", forbidden, rule);
-        check(&proxy.key(), &allowed, "from", away, "on the proxy host");
+        check(&proxy.key(), &allowed, "from", unreachable, "on the proxy host");
+
         proxy.scratch.write("proxy.passcode", "wrong-sesame\n");
         check(&proxy.key(), &allowed, "to", wrong_login, "proxy.passcode; no restart is needed");
     }
@@ -288,16 +318,19 @@ fn a_check_names_the_half_that_fails_and_the_answer_of_each_proxy() {
 /// The path is: dmz, collected by edge, to RabbitMQ, to a consumer, to Prometheus. Each of the four hops has a proxy.
 #[test]
 fn collect_brokers_consumers_and_remote_write_go_through_proxies() {
-    let (scratch, http) = (Scratch::new("kinds"), Port::free());
+    let scratch = Scratch::new("kinds");
+    let http = Port::free();
     let [dmz, edge] = ["dmz", "edge"].map(NodeFixture::new);
-    let (database, broker) =
-        (Database::start(remote_write::Kind::Prometheus), Broker::shared(broker::Kind::RabbitMq));
+    let database = Database::start(remote_write::Kind::Prometheus);
+    let broker = Broker::shared(broker::Kind::RabbitMq);
     let ports = [dmz.stomp(), broker.address(), database.address()].map(|address| address.port());
     let [tinyproxy, squid, dante] = KINDS.map(|kind| RealProxy::start(kind, &ports));
+
     let queue = format!("queue: {}\n", fresh_queue("proxies"));
     let file =
         topology(&scratch, "dmz.yaml", &format!("{queue}agents:\n{}", dmz.entry(&scratch, &["serve: true"])));
     let _dmz = dmz.start(&file, &scratch);
+
     let collect = format!("collect: {{ from: dmz, {} }}", tinyproxy.key());
     let nodes = format!(
         "{queue}brokers:\n{}agents:\n{}{}consumers:\n  c:\n    from: mq\n    {}\n    listen: {{ http: '{}' }}
@@ -313,6 +346,7 @@ fn collect_brokers_consumers_and_remote_write_go_through_proxies() {
     );
     let file = topology(&scratch, "mesh.yaml", &nodes);
     let _nodes = (edge.start(&file, &scratch), Packetboat::consumer("c", &file, http.address(), &scratch));
+
     send_samples(&dmz, 0..100);
     stored(&database, 100);
 }
@@ -325,21 +359,24 @@ fn send_samples(agent: &NodeFixture, numbers: std::ops::Range<usize>) {
 
 fn stored(database: &Database, series: usize) {
     until(LIMIT, "all series", || {
-        let found = database.samples().keys().filter(|name| name.starts_with("series_")).count();
-        when(found == series, found)
+        let count = database.samples().keys().filter(|name| name.starts_with("series_")).count();
+        when(count == series, count)
     });
 }
 
 /// The tunnel closes while the link is idle, so the link already holds a batch when the proxy rejects it.
 #[test]
 fn a_refusal_by_the_proxy_is_not_the_fault_of_a_batch() {
-    let (scratch, edge) = (Scratch::new("refusal"), NodeFixture::new("edge"));
+    let scratch = Scratch::new("refusal");
+    let edge = NodeFixture::new("edge");
     let database = Database::start(remote_write::Kind::Prometheus);
     let port = database.address().port();
     let mut proxy = RealProxy::start(Kind::Tinyproxy, &[port]);
+
     let link = format!("forward: {{ name: db, to: 'prometheus+http://{FAR}:{port}', {} }}", proxy.key());
     let file = topology(&scratch, "edge.yaml", &format!("agents:\n{}", edge.entry(&scratch, &[&link])));
     let agent = edge.start(&file, &scratch);
+
     send_samples(&edge, 0..10);
     stored(&database, 10);
     drained(&agent, "db");
@@ -349,21 +386,26 @@ fn a_refusal_by_the_proxy_is_not_the_fault_of_a_batch() {
     proxy.start_again();
     send_samples(&edge, 10..20);
     fails_with(&agent, "the proxy returned 401");
+
     let link = agent.link_status("db");
     assert_eq!(
         (link["aside"]["lines"].as_u64(), link["resting_batches"].as_u64()),
         (Some(0), Some(0)),
         "{link}"
     );
+
     proxy.scratch.write("proxy.passcode", PASSCODE);
     stored(&database, 20);
 }
 
 #[test]
 fn the_environment_names_no_proxy() {
-    let (scratch, sink, unused) = (Scratch::new("environment"), Sink::alone(), Port::free());
+    let scratch = Scratch::new("environment");
+    let sink = Sink::alone();
+    let unused = Port::free();
     let [edge, hub] = ["edge", "hub"].map(NodeFixture::new);
     let database = Database::start(remote_write::Kind::Prometheus);
+
     let links =
         format!("forward: [{{ to: hub }}, {{ name: db, to: 'prometheus+http://{}' }}]", database.address());
     let nodes = format!(
@@ -371,17 +413,22 @@ fn the_environment_names_no_proxy() {
         hub.entry(&scratch, &[&to_graphite(&sink)]),
         edge.entry(&scratch, &[&links])
     );
-    let (file, listener) = (topology(&scratch, "mesh.yaml", &nodes), unused.listen());
+    let file = topology(&scratch, "mesh.yaml", &nodes);
+    let listener = unused.listen();
+
     let names = ["HTTPS_PROXY", "HTTP_PROXY", "ALL_PROXY", "https_proxy", "http_proxy", "all_proxy"];
     let variables = names.map(|name| format!("{name}=http://{}", unused.address()));
     let wrapper: Vec<_> =
         ["env", "NO_PROXY=", "no_proxy="].into_iter().chain(variables.iter().map(String::as_str)).collect();
+
     let _hub = hub.start(&file, &scratch);
     let mut agent = Packetboat::start(&["agent", "edge"], &file, edge.http(), &scratch, &wrapper);
     agent.ready();
+
     send_samples(&edge, 0..10);
     stored(&database, 10);
     until(LIMIT, "the metrics at the hub", || when(sink.ledger().lines() >= 10, sink.ledger().lines()));
+
     listener.set_nonblocking(true).unwrap();
     assert_eq!(listener.accept().unwrap_err().kind(), ErrorKind::WouldBlock);
 }
@@ -392,14 +439,20 @@ fn the_environment_names_no_proxy() {
 fn each_proxy_answers_a_half_close_with_a_fin_over_unread_lines() {
     for kind in KINDS {
         let port = Port::free();
-        let (receiver, proxy) = (port.listen(), RealProxy::start(kind, &[port.number()]));
+        let receiver = port.listen();
+        let proxy = RealProxy::start(kind, &[port.number()]);
         let _witness = (proxy.tunnel(port.number()), receiver.accept().unwrap());
-        let (mut sender, (unread, _)) = (proxy.tunnel(port.number()), receiver.accept().unwrap());
+        let mut sender = proxy.tunnel(port.number());
+        let (unread, _) = receiver.accept().unwrap();
+
         sender.write_all(b"a.b 1 1\n").unwrap();
         unread.peek(&mut [0]).unwrap();
         sender.shutdown(Shutdown::Write).unwrap();
+
         // dante waits for the receiver, and then passes its reset on as a FIN.
-        let _frozen = (kind != Kind::Dante).then_some(unread);
+        if kind == Kind::Dante {
+            drop(unread);
+        }
         assert_eq!(sender.read(&mut [0]).map_err(|error| error.kind()), Ok(0), "{kind:?}");
     }
 }

@@ -53,8 +53,8 @@ impl PickleAgent {
 
     fn arrives(&self, name: &str, time: i64, value: f64) {
         until(LIMIT, name, || {
-            let found = self.carbon.whisper().value(name, time);
-            when(found == Some(value), format!("{found:?}"))
+            let actual = self.carbon.whisper().value(name, time);
+            when(actual == Some(value), format!("{actual:?}"))
         });
     }
 
@@ -74,15 +74,19 @@ fn send(to: SocketAddr, messages: &str) -> String {
 
 #[test]
 fn carbon_relay_sends_with_its_default_protocol() {
-    let (fixture, port, now) = (PickleAgent::start("pickle-relay"), Port::free(), now_seconds());
+    let fixture = PickleAgent::start("pickle-relay");
+    let port = Port::free();
+    let now = now_seconds();
     let settings =
         format!("RELAY_METHOD = consistent-hashing\nDESTINATIONS = {}\n", fixture.pickle.address());
     let _relay = senders::carbon_relay(&settings, &port, fixture.deployment.scratch());
+
     // The relay drops what exceeds its queue of 1,000.
     let lines: String = (0..900)
         .map(|number| format!("relayed.{} {number}.5 {}\n", number % 10, now - number / 10))
         .collect();
     until(LIMIT, "carbon-relay", || TcpStream::connect(port.address())).write_all(lines.as_bytes()).unwrap();
+
     for number in (0..900).step_by(37) {
         fixture.arrives(&format!("relayed.{}", number % 10), now - number / 10, number as f64 + 0.5);
     }
@@ -94,7 +98,8 @@ fn carbon_relay_sends_with_its_default_protocol() {
 
 #[test]
 fn each_protocol_of_python_is_read() {
-    let (fixture, now) = (PickleAgent::start("pickle-python"), now_seconds());
+    let fixture = PickleAgent::start("pickle-python");
+    let now = now_seconds();
     let values = [
         ("7", 7.0),
         ("300", 300.0),
@@ -108,12 +113,14 @@ fn each_protocol_of_python_is_read() {
         ("True", 1.0),
     ];
     let list = values.map(|(python, _)| python).join(", ");
+
     // The first message contains the same object twice. The second contains lists and a fractional timestamp.
     let messages = format!(
         "[message(metrics, p) for p in range(6) for metrics in (\
          [(f'p{{p}}.v{{n}}', ({now}, value)) for n, value in enumerate([{list}])] * 2, [[f'p{{p}}.é€', [{now}.25, 1]]])]"
     );
     assert_eq!(send(fixture.pickle.address(), &messages), "receipt");
+
     for protocol in 0..6 {
         for (number, (_, value)) in values.iter().enumerate() {
             fixture.arrives(&format!("p{protocol}.v{number}"), now, *value);
@@ -124,29 +131,40 @@ fn each_protocol_of_python_is_read() {
 
 #[test]
 fn a_bad_metric_or_pickle_is_a_dead_letter_and_a_bad_stream_ends_the_connection() {
-    let (fixture, now) = (PickleAgent::start("pickle-bad"), now_seconds());
-    let (port, good) = (fixture.pickle.address(), |name: &str| format!("('{name}', ({now}, 1))"));
-    let odd = format!("('a b', ({now}, 1)), ('', ({now}, 1)), ('none', ({now}, None))");
-    assert_eq!(send(port, &format!("[message([{odd}, {}])]", good("beside"))), "receipt");
+    let fixture = PickleAgent::start("pickle-bad");
+    let now = now_seconds();
+    let port = fixture.pickle.address();
+    let valid_metric = |name: &str| format!("('{name}', ({now}, 1))");
+
+    let invalid_metrics = format!("('a b', ({now}, 1)), ('', ({now}, 1)), ('none', ({now}, None))");
+    assert_eq!(send(port, &format!("[message([{invalid_metrics}, {}])]", valid_metric("beside"))), "receipt");
     fixture.arrives("beside", now, 1.0);
     assert_eq!(fixture.edge.metrics().sum("packetboat_rejected_metrics_total"), Some(3.0));
 
     let object = format!("message([('object', ({now}, decimal.Decimal(1)))])");
-    assert_eq!(send(port, &format!("[{object}, message([{}])]", good("after"))), "receipt");
+    assert_eq!(send(port, &format!("[{object}, message([{}])]", valid_metric("after"))), "receipt");
     fixture.arrives("after", now, 1.0);
+
     let spool = fixture.deployment.path("edge");
-    let letters = command(&["spool", "dead-letters", "--dir", spool.to_str().unwrap()]);
+    let dead_letters = command(&["spool", "dead-letters", "--dir", spool.to_str().unwrap()]);
     assert!(
-        String::from_utf8_lossy(&letters.stdout).contains("unsupported pickle opcode 0x63"),
-        "{letters:?}"
+        String::from_utf8_lossy(&dead_letters.stdout).contains("unsupported pickle opcode 0x63"),
+        "{dead_letters:?}"
     );
 
-    for bad in [format!("message([{}])[:-1]", good("cut")), "b'line 1\\n'".into(), "b'\\0\\x10\\0\\1'".into()]
-    {
-        assert_eq!(send(port, &format!("[{bad}]")), "reset", "{bad}");
+    for bad_stream in [
+        format!("message([{}])[:-1]", valid_metric("cut")),
+        "b'line 1\\n'".into(),
+        "b'\\0\\x10\\0\\1'".into(),
+    ] {
+        assert_eq!(send(port, &format!("[{bad_stream}]")), "reset", "{bad_stream}");
     }
+
     assert_eq!(
-        send(fixture.deployment.node("edge").graphite(), &format!("[message([{}])]", good("wrong_port"))),
+        send(
+            fixture.deployment.node("edge").graphite(),
+            &format!("[message([{}])]", valid_metric("wrong_port"))
+        ),
         "reset"
     );
     fixture.logs(&format!("send to port {} (listen.pickle)", port.port()));

@@ -5,6 +5,7 @@ use std::net::{SocketAddr, TcpListener};
 use std::time::Duration;
 
 use tests::deployment::node::NodeFixture;
+use tests::deployment::{Deployment, forward_to_graphite};
 use tests::faults::proxy::Proxy;
 use tests::packetboat::Packetboat;
 use tests::ports::Port;
@@ -35,8 +36,12 @@ fn says_only(greeting: &'static [u8]) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();
     std::thread::spawn(move || {
-        let greet = |mut client: std::net::TcpStream| client.write_all(greeting).map(|()| client);
-        let _open: Vec<_> = listener.incoming().map(|client| client.and_then(greet)).collect();
+        let mut open_connections = Vec::new();
+        for mut client in listener.incoming().flatten() {
+            if client.write_all(greeting).is_ok() {
+                open_connections.push(client);
+            }
+        }
     });
     address
 }
@@ -50,13 +55,17 @@ fn the_metrics_of_munin_nodes_arrive_in_whisper() {
         MuninNode::start(&format!("web{node}.example.net"), &plugins)
     };
     let nodes: Vec<MuninNode> = (0..NODES).map(node).collect();
-    let (hung, garbage) = (says_only(b""), says_only(b"\0\xffgarbage\n"));
+    let hung = says_only(b"");
+    let garbage = says_only(b"\0\xffgarbage\n");
     let addresses = nodes.iter().map(MuninNode::address).chain([hung, garbage]);
     let addresses: Vec<String> = addresses.map(|address| format!("\"{address}\"")).collect();
 
-    let (scratch, carbon, broker) =
-        (Scratch::new("munin-way"), Carbon::start(), Broker::shared(Kind::RabbitMq));
-    let (agent, consumer_port) = (NodeFixture::new("edge"), Port::free());
+    let scratch = Scratch::new("munin-way");
+    let carbon = Carbon::start();
+    let broker = Broker::shared(Kind::RabbitMq);
+    let agent = NodeFixture::new("edge");
+    let consumer_port = Port::free();
+
     let passcode = broker::passcode_file(&scratch);
     let poll = format!("poll: {{ munin: [{}], every: 1h }}", addresses.join(", "));
     let text = format!(
@@ -69,6 +78,7 @@ fn the_metrics_of_munin_nodes_arrive_in_whisper() {
         consumer_port.address(),
     );
     let topology = scratch.write("topology.yaml", &text);
+
     let _consumer = Packetboat::consumer("graphite", &topology, consumer_port.address(), &scratch);
     let edge = agent.start(&topology, &scratch);
 
@@ -85,12 +95,18 @@ fn the_metrics_of_munin_nodes_arrive_in_whisper() {
         }
         when(missing.is_empty(), format!("{} missing, such as {:?}", missing.len(), missing.first()))
     });
+
     let up = |address: SocketAddr| edge.metrics().get(&format!("packetboat_poll_up{{target=\"{address}\"}}"));
     assert!(nodes.iter().all(|node| up(node.address()) == Some(1.0)));
+
     until(LIMIT, "a problem for each bad node", || {
         let problems = edge.status()["problems"].to_string();
-        let are_there = problems.contains("no response within") && problems.contains("not a munin-node");
-        when(are_there && [hung, garbage].iter().all(|bad| problems.contains(&bad.to_string())), problems)
+        let has_both_causes =
+            problems.contains("no response within") && problems.contains("not a munin-node");
+        when(
+            has_both_causes && [hung, garbage].iter().all(|bad| problems.contains(&bad.to_string())),
+            problems,
+        )
     });
     assert_eq!([hung, garbage].map(up), [Some(0.0); 2]);
 }
@@ -102,30 +118,32 @@ fn the_history_of_munin_async_leaves_no_gap() {
     let clock = ("clock".to_owned(), script.to_owned());
     let node = MuninNode::start("db1", &[clock]);
     let history = node.history();
-    let (scratch, carbon, agent) = (Scratch::new("munin-history"), Carbon::start(), NodeFixture::new("edge"));
-    let forward = format!("forward: {{ name: graphite, to: \"graphite://{}\" }}", carbon.address());
-    let poll = format!("poll: {{ munin: \"{}\", every: 10s }}", history.address());
-    let text =
-        format!("mesh: test\nself_metrics: off\nagents:\n{}", agent.entry(&scratch, &[&forward, &poll]));
-    let topology = scratch.write("topology.yaml", &text);
 
-    let mut known = 0;
+    let deployment = Deployment::new("munin-history", &["edge"]);
+    let carbon = Carbon::start();
+    let forward = forward_to_graphite("graphite", carbon.address());
+    let poll = format!("poll: {{ munin: \"{}\", every: 10s }}", history.address());
+    let topology = deployment.topology().agent("edge", &[&forward, &poll]).write();
+
+    let mut previous_rounds = 0;
     for _ in 0..2 {
         until(LIMIT, "five rounds without an agent", || {
             let rounds = history.times().len();
-            when(rounds >= known + 5, rounds)
+            when(rounds >= previous_rounds + 5, rounds)
         });
+
         let times = history.times();
-        let mut edge = agent.start(&topology, &scratch);
+        let mut edge = deployment.start_agent("edge", &topology);
         until(LIMIT, "every round in whisper", || {
             let value = |time: &i64| carbon.whisper().value("servers.db1.other.clock.now", *time);
             // The plugin runs a moment after the round has begun.
-            let is_there =
+            let is_stored =
                 |time: &i64| value(time).is_some_and(|value| (0.0..5.0).contains(&(value - *time as f64)));
-            let missing: Vec<_> = times.iter().filter(|time| !is_there(time)).collect();
+            let missing: Vec<_> = times.iter().filter(|time| !is_stored(time)).collect();
             when(missing.is_empty(), format!("{missing:?} of {times:?}"))
         });
-        known = history.times().len();
+
+        previous_rounds = history.times().len();
         edge.terminate(LIMIT);
     }
 }
@@ -133,39 +151,47 @@ fn the_history_of_munin_async_leaves_no_gap() {
 /// Graphite is down for two scrapes. Afterwards it has the values of both, with their original timestamps.
 #[test]
 fn the_metrics_of_an_exporter_wait_for_graphite() {
-    let (scratch, carbon, agent) = (Scratch::new("exporter"), Carbon::start(), NodeFixture::new("edge"));
-    let (port, line) = (Port::free(), Proxy::before(carbon.address()));
+    let scratch = Scratch::new("exporter");
+    let carbon = Carbon::start();
+    let agent = NodeFixture::new("edge");
+    let port = Port::free();
+    let proxy = Proxy::before(carbon.address());
+
     let mut exporter = Process::command("prometheus-node-exporter");
     exporter.args(["--collector.disable-defaults", "--collector.time", "--collector.uname"]);
     exporter.arg(format!("--web.listen-address={}", port.address()));
     let _exporter = Process::spawn("node_exporter", &mut exporter, &scratch.path().join("exporter.log"));
     until(LIMIT, "node_exporter to listen", || std::net::TcpStream::connect(port.address()));
 
-    line.cut();
-    let forward = format!("forward: {{ name: graphite, to: \"graphite://{}\" }}", line.address());
+    proxy.cut();
+    let forward = format!("forward: {{ name: graphite, to: \"graphite://{}\" }}", proxy.address());
     let name = "x.{metric}.{sysname}.{host}.{labels}";
     let poll = format!("poll: {{ prometheus: \"{}\", every: 10s, name: \"{name}\" }}", port.address());
     let text =
         format!("mesh: test\nself_metrics: off\nagents:\n{}", agent.entry(&scratch, &[&forward, &poll]));
     let edge = agent.start(&scratch.write("topology.yaml", &text), &scratch);
-    let scraped =
+
+    let accepted_count =
         || edge.metrics().get("packetboat_accepted_metrics_total{input=\"prometheus\"}").unwrap_or(0.0);
-    until(LIMIT, "the first scrape", || when(scraped() > 3.0, scraped()));
-    let first = scraped();
-    until(LIMIT, "the second scrape", || when(scraped() >= 2.0 * first, scraped()));
-    line.restore();
+    until(LIMIT, "the first scrape", || when(accepted_count() > 3.0, accepted_count()));
+    let first = accepted_count();
+    until(LIMIT, "the second scrape", || when(accepted_count() >= 2.0 * first, accepted_count()));
+    proxy.restore();
 
     let whisper = carbon.whisper();
     until(LIMIT, "both scrapes in whisper", || {
         let Some((time, _)) = whisper.first("x.node_time_seconds.127_0_0_1") else {
             return Err("none".to_owned());
         };
-        let values = (time..time + 20)
-            .filter_map(|at| Some((at, whisper.value("x.node_time_seconds.127_0_0_1", at)?)));
+        let values = (time..time + 20).filter_map(|timestamp| {
+            Some((timestamp, whisper.value("x.node_time_seconds.127_0_0_1", timestamp)?))
+        });
         let values: Vec<(i64, f64)> = values.collect();
-        let are_right = values.iter().all(|(at, value)| (0.0..5.0).contains(&(value - *at as f64)));
+        let are_right =
+            values.iter().all(|(timestamp, value)| (0.0..5.0).contains(&(value - *timestamp as f64)));
         when(values.len() >= 2 && are_right, format!("{values:?}"))
     });
+
     until(LIMIT, "the other metrics", || {
         let up = whisper.first("x.up.127_0_0_1").map(|(_, value)| value);
         // The remaining labels become additional name segments.

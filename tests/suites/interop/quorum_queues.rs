@@ -23,51 +23,60 @@ const WINDOW_LINES_MAX: u64 = 4_500;
 #[test]
 fn a_link_over_a_quorum_queue_survives_the_loss_of_any_broker_node() {
     let mut cluster = Cluster::start(NODES);
-    let (scratch, sink) = (Scratch::new("quorum"), Sink::alone());
-    let (us_station, eu_station) = (NodeFixture::new("us"), NodeFixture::new("eu"));
+    let scratch = Scratch::new("quorum");
+    let sink = Sink::alone();
+    let us_fixture = NodeFixture::new("us");
+    let eu_fixture = NodeFixture::new("eu");
     let queue = fresh_queue("quorum");
+
     let text = format!(
         "mesh: test\nself_metrics: off\nqueue: {queue}\nbrokers:\n{}    headers: {{ send: {{ x-queue-type: quorum }}, subscribe: {{ x-queue-type: \
          quorum }} }}\nagents:\n{}{}",
         failover_entry("hub", &cluster.addresses(), &passcode_file(&scratch)),
-        us_station.entry(&scratch, &["forward: { to: hub }"]),
-        eu_station.entry(
+        us_fixture.entry(&scratch, &["forward: { to: hub }"]),
+        eu_fixture.entry(
             &scratch,
             &["collect: [hub]", &format!("forward: {{ name: sink, to: \"graphite://{}\" }}", sink.address())]
         ),
     );
     let topology = scratch.write("topology.yaml", &text);
-    let mut us = us_station.start(&topology, &scratch);
-    let mut eu = eu_station.start(&topology, &scratch);
+
+    let mut us = us_fixture.start(&topology, &scratch);
+    let mut eu = eu_fixture.start(&topology, &scratch);
 
     // Each round kills the node that serves, so the agents move down the list. The full form goes through it
     // twice.
     for round in 0..short_or_full(1, 2 * NODES) {
         let points = Points::bulky(&format!("quorum.r{round}"), 200, POINTS);
-        let lost = round % NODES;
-        let before = accepted(&eu);
-        plaintext_across(us_station.graphite(), &points, || {
+        let failed_node = round % NODES;
+        let accepted_before = accepted(&eu);
+        plaintext_across(us_fixture.graphite(), &points, || {
             until(LIMIT, "some lines on the other side", || {
-                let crossed = accepted(&eu) - before;
-                when(crossed >= f64::from(2_000), crossed)
+                let new_lines = accepted(&eu) - accepted_before;
+                when(new_lines >= f64::from(2_000), new_lines)
             });
-            cluster.kill(lost);
+            cluster.kill(failed_node);
         })
         .unwrap();
+
         drained(&us, "hub");
         until(LIMIT, "all points at the sink", || {
             let missing = sink.ledger().compare(&points, points.all()).missing.len();
             when(missing == 0, missing)
         });
-        let queues = cluster.control((lost + 1) % NODES, &["list_queues", "name", "type", "--quiet"]);
+
+        let queues = cluster.control((failed_node + 1) % NODES, &["list_queues", "name", "type", "--quiet"]);
         let name = queue.trim_start_matches("/queue/");
         assert!(queues.lines().any(|line| line.starts_with(name) && line.ends_with("quorum")), "{queues}");
+
         drained(&eu, "sink");
         let comparison = sink.ledger().compare(&points, points.all());
         assert_eq!(comparison.altered, [0; 0]);
         assert!(comparison.duplicates <= WINDOW_LINES_MAX, "{}", comparison.duplicates);
-        cluster.restart(lost);
+
+        cluster.restart(failed_node);
     }
+
     for agent in [&us, &eu] {
         let reconnects = agent.metrics().sum("packetboat_link_reconnects_total");
         assert!(reconnects >= Some(1.0), "{reconnects:?}");

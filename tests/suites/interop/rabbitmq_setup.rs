@@ -24,17 +24,24 @@ fn the_recipe_for_rabbitmq_works_on_debian_12_and_13() {
     for (kind, blocks) in [(Kind::RabbitMq, &recipe[..1]), (Kind::RabbitMq4, &recipe[..])] {
         let mut broker = Broker::start(kind);
         broker.control(&["delete_user", broker::LOGIN]);
-        let typed =
+
+        let command_lines =
             blocks.iter().flat_map(|block| commands(&block.text.replace("sea-mail", broker::PASSCODE)));
-        for words in typed.filter(|words| words.first().is_some_and(|program| program == "rabbitmqctl")) {
+        for words in
+            command_lines.filter(|words| words.first().is_some_and(|program| program == "rabbitmqctl"))
+        {
             broker.control(&words[1..].iter().map(String::as_str).collect::<Vec<_>>());
         }
+
         carries_a_metric(&broker);
     }
 }
 
 fn carries_a_metric(broker: &Broker) {
-    let (scratch, edge, sink) = (Scratch::new("recipe"), NodeFixture::new("edge"), Sink::alone());
+    let scratch = Scratch::new("recipe");
+    let edge = NodeFixture::new("edge");
+    let sink = Sink::alone();
+
     let mq = broker::topology_entry("mq", broker.address(), &broker::passcode_file(&scratch));
     let agent = edge.entry(&scratch, &["forward: mq"]);
     let consumer = format!("consumers: {{ graphite: {{ from: mq, graphite: '{}' }} }}", sink.address());
@@ -42,15 +49,18 @@ fn carries_a_metric(broker: &Broker) {
         "topology.yaml",
         &format!("mesh: test\nbrokers:\n{mq}    acks: end-to-end\nagents:\n{agent}{consumer}\n"),
     );
+
     let _nodes = ["agent edge", "consumer graphite --dead-letters letters"].map(|node| {
         let mut command = Process::command(binary());
         command.args(node.split(' ')).args(["-t", "topology.yaml"]).current_dir(scratch.path());
         Process::spawn(node, &mut command, &scratch.path().join("nodes.log"))
     });
+
     let points = Points::new("recipe", 1, 1);
     until(LIMIT, "the agent", || plaintext(edge.graphite(), &points, points.all()));
     let missing = || sink.ledger().compare(&points, points.all()).missing.len();
     until(LIMIT, "the metric behind the broker", || when(missing() == 0, "it is missing"));
+
     // A drain succeeds only after the consumer's acknowledgement.
     let drain = command(&["drain", "--dir", &scratch.path().join("edge").display().to_string()]);
     assert!(drain.status.success(), "{drain:?}");

@@ -68,6 +68,7 @@ fn two_consumers_share_the_work(chain: &mut Chain) {
     let before = chain.delivered();
     chain.send();
     chain.all_arrived();
+
     until(LIMIT, "each metric at one consumer", || {
         let shares: Vec<usize> =
             chain.delivered().iter().zip(&before).map(|(now, before)| now - before).collect();
@@ -96,6 +97,7 @@ fn the_queue_is_deleted_under_load(chain: &mut Chain) {
             plaintext(chain.agent.graphite(), &load, load.all()).unwrap();
         }
     });
+
     chain.send();
     chain.all_arrived();
 }
@@ -108,6 +110,7 @@ fn a_quorum_queue_replaces_the_classic_one(chain: &mut Chain) {
         let link = chain.edge.status()["links"][0].clone();
         when(link["state"] != "up" && chain.edge.backlog("mq") > 0, link)
     });
+
     the_queue_is_deleted_and_made_anew(chain);
 }
 
@@ -115,6 +118,7 @@ fn the_broker_restarts(chain: &mut Chain) {
     chain.stop_consumers();
     chain.send();
     chain.handed_over();
+
     chain.broker.stop();
     chain.send();
     chain.broker.restart();
@@ -125,15 +129,17 @@ fn the_broker_restarts(chain: &mut Chain) {
 /// RabbitMQ 4 drops a message after it is requeued 20 times, and Artemis after 10 times.
 fn the_database_fails(chain: &mut Chain) {
     if chain.broker.kind() == Kind::RabbitMq4 {
-        let returns = short_or_full(r#"{"delivery-limit":3}"#, r#"{"delivery-limit":20}"#);
-        chain.broker.control(&["set_policy", "returns", ".*", returns, "--apply-to", "queues"]);
+        let policy = short_or_full(r#"{"delivery-limit":3}"#, r#"{"delivery-limit":20}"#);
+        chain.broker.control(&["set_policy", "returns", ".*", policy, "--apply-to", "queues"]);
     }
+
     chain.database.fail();
     chain.send();
     let requests = short_or_full(10, 100);
     until(short_or_full(LIMIT, 10 * LIMIT), "many refused requests", || {
         when(chain.database.refused() >= requests, chain.database.refused())
     });
+
     chain.database.start_again();
     chain.all_arrived();
 }
@@ -157,9 +163,12 @@ impl Chain {
     /// The consumers are not running yet.
     fn over(kind: Kind) -> Self {
         let scratch = Scratch::new(&format!("receipts-{kind}"));
-        let (broker, database) = (Broker::start(kind), Database::start(remote_write::Kind::VictoriaMetrics));
-        let (agent, ports) = (NodeFixture::new("edge"), [Port::free(), Port::free()]);
+        let broker = Broker::start(kind);
+        let database = Database::start(remote_write::Kind::VictoriaMetrics);
+        let agent = NodeFixture::new("edge");
+        let ports = [Port::free(), Port::free()];
         let queue = fresh_queue("receipts");
+
         let consumer = |(number, port): (usize, &Port)| {
             format!(
                 "  drain-{number}: {{ from: mq, to: \"prometheus+http://{}\", listen: {{ http: \"{}\" }} }}\n",
@@ -174,6 +183,7 @@ impl Chain {
             ports.iter().enumerate().map(consumer).collect::<String>(),
         );
         let topology = scratch.write("topology.yaml", &text);
+
         let edge = agent.start(&topology, &scratch);
         let consumers = [0, 1].map(|number| {
             let mut consumer = Packetboat::consumer(
@@ -185,6 +195,7 @@ impl Chain {
             assert!(consumer.terminate(LIMIT).success());
             consumer
         });
+
         let points = Points::new(&format!("receipts.{kind}"), NAMES, 9 * STEP);
         Self {
             consumers,
@@ -219,6 +230,7 @@ impl Chain {
         let setting =
             format!("    headers: {{ send: {{ {arguments} }}, subscribe: {{ {arguments} }} }}\nagents:\n");
         std::fs::write(&self.topology, text.replacen("agents:\n", &setting, 1)).unwrap();
+
         self.edge.signal(Signal::HUP);
         until(LIMIT, "a reload", || when(self.edge.log().contains("topology reloaded"), "not yet"));
     }
@@ -234,6 +246,7 @@ impl Chain {
             consumer.restart();
             consumer.answers();
         }
+
         for consumer in &self.consumers {
             until(LIMIT, "a subscription", || {
                 let link = consumer.status()["links"][0].clone();
@@ -253,10 +266,12 @@ impl Chain {
     /// Waits until the database has everything that was sent.
     fn all_arrived(&self) {
         until(LIMIT, "every metric in the database", || {
-            let found = self.database.samples();
+            let stored_samples = self.database.samples();
             let is_missing = |number: &usize| {
                 let point = self.points.point(*number);
-                found.get(&point.name).is_none_or(|samples| !samples.contains_key(&(point.timestamp * 1000)))
+                stored_samples
+                    .get(&point.name)
+                    .is_none_or(|samples| !samples.contains_key(&(point.timestamp * 1000)))
             };
             let missing = (0..self.sent).filter(is_missing).count();
             when(missing == 0, format!("{missing} of {} missing", self.sent))

@@ -26,11 +26,15 @@ const HEADERS: &str = "    headers: { send: { x-max-priority: 5 }, subscribe: { 
 fn fresh_metrics_of_every_agent_pass_the_backlogs_of_all_others() {
     let names = (0..short_or_full(10, 50)).map(|number| &*format!("agent-{number}").leak());
     let agents: Vec<NodeFixture> = names.map(NodeFixture::new).collect();
-    let (broker, sink, scratch) = (Broker::shared(Kind::RabbitMq), Sink::alone(), Scratch::new("fleet"));
-    let (way, http) = (Proxy::before(broker.address()), Port::free());
+    let broker = Broker::shared(Kind::RabbitMq);
+    let sink = Sink::alone();
+    let scratch = Scratch::new("fleet");
+    let proxy = Proxy::before(broker.address());
+    let http = Port::free();
+
     let passcode = passcode_file(&scratch);
     let mut text = format!("mesh: test\nqueue: {}\nbrokers:\n", fresh_queue("fleet"));
-    text += &(failover_entry("eu", &[way.address()], &passcode) + HEADERS);
+    text += &(failover_entry("eu", &[proxy.address()], &passcode) + HEADERS);
     text += &(failover_entry("eu-inside", &[broker.address()], &passcode) + HEADERS);
     text += "agents:\n";
     text.extend(agents.iter().map(|agent| agent.entry(&scratch, &["forward: { to: eu }"])));
@@ -42,21 +46,26 @@ fn fresh_metrics_of_every_agent_pass_the_backlogs_of_all_others() {
     );
     let topology = scratch.write("topology.yaml", &text);
 
-    way.cut();
-    let each = BACKLOG + FRESH;
-    let points = Points::new("fleet", 100, agents.len() * each);
+    proxy.cut();
+    let points_per_agent = BACKLOG + FRESH;
+    let points = Points::new("fleet", 100, agents.len() * points_per_agent);
     let mut fleet: Vec<Packetboat> = Vec::new();
     for (number, agent) in agents.iter().enumerate() {
         fleet.push(agent.start(&topology, &scratch));
-        plaintext(agent.graphite(), &points, number * each..number * each + BACKLOG).unwrap();
+        plaintext(agent.graphite(), &points, number * points_per_agent..number * points_per_agent + BACKLOG)
+            .unwrap();
     }
+
     // All metrics that are queued at startup count as backlog.
     for agent in &mut fleet {
         assert!(agent.terminate(LIMIT).success());
         agent.restart();
     }
-    fleet.iter_mut().for_each(Packetboat::ready);
-    way.restore();
+    for agent in &mut fleet {
+        agent.ready();
+    }
+
+    proxy.restore();
     // An agent's reconnect backoff may last longer than the consumer needs to drain all other backlogs.
     for agent in &fleet {
         until(LIMIT, "a link that is up", || {
@@ -64,6 +73,7 @@ fn fresh_metrics_of_every_agent_pass_the_backlogs_of_all_others() {
             when(link["state"] == "up", link)
         });
     }
+
     let _consumer = Packetboat::consumer("graphite", &topology, http.address(), &scratch);
     until(LIMIT, "the first metrics at the sink", || {
         let lines = sink.ledger().distinct();
@@ -71,16 +81,23 @@ fn fresh_metrics_of_every_agent_pass_the_backlogs_of_all_others() {
     });
 
     for (number, agent) in agents.iter().enumerate() {
-        plaintext(agent.graphite(), &points, number * each + BACKLOG..(number + 1) * each).unwrap();
+        plaintext(
+            agent.graphite(),
+            &points,
+            number * points_per_agent + BACKLOG..(number + 1) * points_per_agent,
+        )
+        .unwrap();
     }
+
     let missing = |numbers| sink.ledger().compare(&points, numbers).missing.len();
     until(LIMIT, "the fresh metrics of all agents", || {
-        let fresh = (1..=agents.len()).map(|next| next * each - FRESH..next * each);
+        let fresh = (1..=agents.len()).map(|next| next * points_per_agent - FRESH..next * points_per_agent);
         let missing: usize = fresh.map(missing).sum();
         when(missing == 0, missing)
     });
-    let waiting = missing(points.all());
-    assert!(waiting > points.count() / 4, "the backlogs went first: {waiting} of {} wait", points.count());
+
+    let backlog = missing(points.all());
+    assert!(backlog > points.count() / 4, "the backlogs went first: {backlog} of {} wait", points.count());
     until(LIMIT, "all metrics", || {
         let missing = missing(points.all());
         when(missing == 0, missing)

@@ -6,6 +6,7 @@ use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
 
 use tests::clients::load::send;
+use tests::deployment::Deployment;
 use tests::deployment::node::{NodeFixture, drained};
 use tests::faults::proxy::{Direction, Proxy};
 use tests::packetboat::Packetboat;
@@ -30,14 +31,15 @@ fn links(databases: &[(Kind, SocketAddr)]) -> String {
 /// One database of each kind, each behind a proxy.
 fn all_databases() -> (Vec<Database>, Vec<Proxy>, String) {
     let databases: Vec<Database> = Kind::all().into_iter().map(Database::start).collect();
-    let lines: Vec<Proxy> = databases.iter().map(|database| Proxy::before(database.address())).collect();
-    let ends: Vec<_> = databases.iter().map(Database::kind).zip(lines.iter().map(Proxy::address)).collect();
-    let forward = links(&ends);
-    (databases, lines, forward)
+    let proxies: Vec<Proxy> = databases.iter().map(|database| Proxy::before(database.address())).collect();
+    let endpoints: Vec<_> =
+        databases.iter().map(Database::kind).zip(proxies.iter().map(Proxy::address)).collect();
+    let forward = links(&endpoints);
+    (databases, proxies, forward)
 }
 
-fn topology(scratch: &Scratch, agent: &NodeFixture, rest: &[&str]) -> std::path::PathBuf {
-    let text = format!("mesh: test\nself_metrics: off\nagents:\n{}", agent.entry(scratch, rest));
+fn topology(scratch: &Scratch, agent: &NodeFixture, extra_keys: &[&str]) -> std::path::PathBuf {
+    let text = format!("mesh: test\nself_metrics: off\nagents:\n{}", agent.entry(scratch, extra_keys));
     scratch.write("topology.yaml", &text)
 }
 
@@ -55,17 +57,23 @@ fn refused_once(node: &Packetboat, reason: &str) {
 #[test]
 #[cfg_attr(without = "testing", ignore)]
 fn every_sample_reaches_each_database_through_cuts_and_restarts() {
-    let (mut random, scratch, agent) = (seeded(), Scratch::new("remote-write"), NodeFixture::new("edge"));
-    let (mut databases, lines, forward) = all_databases();
+    let mut random = seeded();
+    let scratch = Scratch::new("remote-write");
+    let agent = NodeFixture::new("edge");
+    let (mut databases, proxies, forward) = all_databases();
     let file = topology(&scratch, &agent, &[&forward]);
     let mut edge = agent.start(&file, &scratch);
 
-    let none_refused = |edge: &Packetboat| {
+    let assert_none_rejected = |edge: &Packetboat| {
         assert_eq!(refused(edge, "out_of_order"), 0.0, "a sample that was sent twice is not lost");
     };
-    let (begin, mut expected, mut was_killed) = (now_seconds() - 3000, Samples::new(), false);
+
+    let start_time = now_seconds() - 3000;
+    let mut expected = Samples::new();
+    let mut was_killed = false;
     for second in 0..short_or_full(200, 2000) {
-        let (mut text, time) = (String::new(), begin + second);
+        let mut text = String::new();
+        let time = start_time + second;
         for series in 0..50 {
             let name =
                 if series % 2 == 0 { format!("web.m{series}") } else { format!("m{series};dc=eu;host=a:1") };
@@ -74,90 +82,113 @@ fn every_sample_reaches_each_database_through_cuts_and_restarts() {
             expected.entry(name).or_default().insert(time * 1000, f64::from(value));
         }
         send(agent.graphite(), &text);
-        let line = &lines[random.usize(..lines.len())];
+
+        let proxy = &proxies[random.usize(..proxies.len())];
         match random.u8(..40) {
-            0..4 => line.cut_after(random.u64(..20_000)),
-            4..8 => line.reset_all(),
+            0..4 => proxy.cut_after(random.u64(..20_000)),
+            4..8 => proxy.reset_all(),
             8 => {
                 // A killed agent does not know which samples it has sent.
                 if !was_killed {
-                    none_refused(&edge);
+                    assert_none_rejected(&edge);
                 }
                 was_killed = true;
                 edge.kill();
                 edge.restart();
                 edge.ready();
             }
-            9 => databases[random.usize(..lines.len())].restart(),
-            _ => line.restore(),
+            9 => databases[random.usize(..proxies.len())].restart(),
+            _ => proxy.restore(),
         }
     }
-    lines.iter().for_each(Proxy::restore);
-    databases.iter().for_each(|database| arrived(database, &expected));
+
+    for proxy in &proxies {
+        proxy.restore();
+    }
+    for database in &databases {
+        arrived(database, &expected);
+    }
     if !was_killed {
-        none_refused(&edge);
+        assert_none_rejected(&edge);
     }
 }
 
 /// Prometheus rejects a whole request because of one sample.
 #[test]
 fn only_the_refused_samples_are_set_aside() {
-    let (scratch, agent, database) =
-        (Scratch::new("refused"), NodeFixture::new("edge"), Database::start(Kind::Prometheus));
+    let scratch = Scratch::new("refused");
+    let agent = NodeFixture::new("edge");
+    let database = Database::start(Kind::Prometheus);
     let file = topology(&scratch, &agent, &[&links(&[(Kind::Prometheus, database.address())])]);
     let edge = agent.start(&file, &scratch);
+
     let time = now_seconds();
-    let one = |name: &str, time: i64| (name.to_owned(), BTreeMap::from([(time * 1000, 1.0)]));
+    let single_sample = |name: &str, time: i64| (name.to_owned(), BTreeMap::from([(time * 1000, 1.0)]));
     send(agent.graphite(), &format!("late 1 {time}\n"));
-    arrived(&database, &[one("late", time)].into());
+    arrived(&database, &[single_sample("late", time)].into());
 
     let good: String = (0..500).map(|number| format!("m{number} 1 {time}\n")).collect();
-    let (old, future) = (time - 50_000, time + 50_000);
+    let old = time - 50_000;
+    let future = time + 50_000;
     send(
         agent.graphite(),
         &format!("{good}late 1 {}\nlate 2 {time}\nold 1 {old}\nahead 1 {future}\n", time - 60),
     );
-    arrived(&database, &(0..500).map(|number| one(&format!("m{number}"), time)).collect());
+
+    arrived(&database, &(0..500).map(|number| single_sample(&format!("m{number}"), time)).collect());
     for reason in ["out_of_order", "duplicate", "too_old", "in_future"] {
         refused_once(&edge, reason);
     }
     drained(&edge, "prometheus");
     assert_eq!(edge.status()["spool"]["links"][0]["aside"]["lines"], 4);
+
     // Prometheus would reject this sample if it had received the one with a future timestamp.
     send(agent.graphite(), &format!("after 1 {time}\n"));
-    arrived(&database, &[one("after", time)].into());
+    arrived(&database, &[single_sample("after", time)].into());
 }
 
 /// An agent in a DMZ scrapes an exporter while its links are down. The databases have every scrape afterwards.
 #[test]
 #[cfg_attr(without = "testing", ignore)]
 fn scrapes_during_an_outage_reach_the_databases() {
-    let (scratch, agent, port) = (Scratch::new("dmz"), NodeFixture::new("dmz"), Port::free());
-    let (databases, lines, forward) = all_databases();
+    let scratch = Scratch::new("dmz");
+    let agent = NodeFixture::new("dmz");
+    let port = Port::free();
+    let (databases, proxies, forward) = all_databases();
+
     let mut exporter = Process::command("prometheus-node-exporter");
     exporter.arg(format!("--web.listen-address={}", port.address()));
     let _exporter = Process::spawn("node_exporter", &mut exporter, &scratch.path().join("exporter.log"));
     until(LIMIT, "node_exporter to listen", || TcpStream::connect(port.address()));
 
-    lines.iter().for_each(Proxy::cut);
+    for proxy in &proxies {
+        proxy.cut();
+    }
     let poll = format!("poll: {{ prometheus: \"{}\", every: 10s }}", port.address());
     let edge = agent.start(&topology(&scratch, &agent, &[&forward, &poll]), &scratch);
+
     let scrapes: u32 = short_or_full(3, 60);
     let up = format!("up;instance={}", port.address());
     until(Duration::from_secs(700), "the scrapes of the outage", || {
-        let waited = edge.metrics().get("packetboat_backlog_oldest_age_seconds{to=\"prometheus\"}");
-        when(waited > Some(10.0 * f64::from(scrapes)), format!("{waited:?}"))
+        let backlog_age = edge.metrics().get("packetboat_backlog_oldest_age_seconds{to=\"prometheus\"}");
+        when(backlog_age > Some(10.0 * f64::from(scrapes)), format!("{backlog_age:?}"))
     });
-    lines.iter().for_each(Proxy::restore);
+
+    for proxy in &proxies {
+        proxy.restore();
+    }
     for database in &databases {
         until(LIMIT, "every scrape", || {
             let samples = database.samples();
-            let times: Vec<i64> = samples.get(&up).map(|it| it.keys().copied().collect()).unwrap_or_default();
+            let times: Vec<i64> =
+                samples.get(&up).map(|series| series.keys().copied().collect()).unwrap_or_default();
             let has_gap = times.windows(2).any(|pair| pair[1] - pair[0] > 10_000);
+
             let clock = samples.get(&format!("node_time_seconds;instance={}", port.address()));
             let is_right = |(ms, value): (&i64, &f64)| (0.0..5.0).contains(&(value - *ms as f64 / 1000.0));
-            let clock = clock.filter(|clock| clock.len() == times.len() && clock.iter().all(is_right));
-            when(times.len() >= scrapes as usize && !has_gap && clock.is_some(), format!("{times:?}"))
+            let has_right_clock =
+                clock.is_some_and(|clock| clock.len() == times.len() && clock.iter().all(is_right));
+            when(times.len() >= scrapes as usize && !has_gap && has_right_clock, format!("{times:?}"))
         });
     }
 }
@@ -165,28 +196,35 @@ fn scrapes_during_an_outage_reach_the_databases() {
 /// The collector receives more batches at once than fit in one group commit.
 #[test]
 fn a_collected_backlog_keeps_its_order() {
-    let (scratch, database) = (Scratch::new("collected"), Database::start(Kind::Prometheus));
-    let (site, hub) = (NodeFixture::new("site"), NodeFixture::new("hub"));
+    let deployment = Deployment::new("collected", &["site", "hub"]);
+    let database = Database::start(Kind::Prometheus);
     let forward = links(&[(Kind::Prometheus, database.address())]);
-    let collects = hub.entry(&scratch, &["collect: { from: site }", &forward]);
-    let text = format!("mesh: test\nself_metrics: off\nagents:\n{}{collects}", site.entry(&scratch, &[]));
-    let file = scratch.write("topology.yaml", &text);
-    let at_site = site.start(&file, &scratch);
+    let file =
+        deployment.topology().agent("site", &[]).agent("hub", &["collect: { from: site }", &forward]).write();
+
+    let site_agent = deployment.start_agent("site", &file);
     let long_name = "long_name_".repeat(20);
     let scrape = |time| (0..300).map(|number| format!("{long_name}{number} 1 {time}\n")).collect::<String>();
-    send(site.graphite(), &(now_seconds() - 1000..).take(200).map(scrape).collect::<String>());
+    send(
+        deployment.node("site").graphite(),
+        &(now_seconds() - 1000..).take(200).map(scrape).collect::<String>(),
+    );
 
-    let at_hub = hub.start(&file, &scratch);
-    drained(&at_site, "subscribers:/queue/graphite");
-    drained(&at_hub, "prometheus");
+    let hub_agent = deployment.start_agent("hub", &file);
+    drained(&site_agent, "subscribers:/queue/graphite");
+    drained(&hub_agent, "prometheus");
     assert_eq!(database.samples().values().map(BTreeMap::len).sum::<usize>(), 300 * 200);
 }
 
 /// A consumer reads metrics from a broker, and extracts labels from their names.
 #[test]
 fn a_consumer_writes_into_prometheus() {
-    let (scratch, agent, http) = (Scratch::new("consumer"), NodeFixture::new("edge"), Port::free());
-    let (database, broker) = (Database::start(Kind::Prometheus), Broker::shared(broker::Kind::RabbitMq));
+    let scratch = Scratch::new("consumer");
+    let agent = NodeFixture::new("edge");
+    let http = Port::free();
+    let database = Database::start(Kind::Prometheus);
+    let broker = Broker::shared(broker::Kind::RabbitMq);
+
     let text = format!(
         "mesh: test\nself_metrics: off\nqueue: {}\nbrokers:\n{}agents:\n{}consumers:\n  p:\n    from: mq\n    to: {{ url: \
          \"prometheus+http://{}\", labels: \"servers.{{host}}.{{name}}\" }}\n    listen: {{ http: \"{}\" }}\n",
@@ -199,10 +237,12 @@ fn a_consumer_writes_into_prometheus() {
     let file = scratch.write("topology.yaml", &text);
     let consumer = Packetboat::consumer("p", &file, http.address(), &scratch);
     let _edge = agent.start(&file, &scratch);
+
     let time = now_seconds();
     send(agent.graphite(), &format!("servers.web1.cpu.load 1.5 {time}\n"));
     let samples = BTreeMap::from([(time * 1000, 1.5)]);
     arrived(&database, &[("cpu_load;host=web1".to_owned(), samples)].into());
+
     send(agent.graphite(), &format!("servers.web1.cpu.load 1 {}\n", time - 9));
     refused_once(&consumer, "out_of_order");
 }
@@ -211,11 +251,14 @@ fn a_consumer_writes_into_prometheus() {
 #[cfg_attr(without = "testing", ignore)]
 fn a_bad_sample_holds_up_no_other_in_any_database() {
     for kind in Kind::all() {
-        let (scratch, agent, database) =
-            (Scratch::new("bad"), NodeFixture::new("edge"), Database::start(kind));
+        let scratch = Scratch::new("bad");
+        let agent = NodeFixture::new("edge");
+        let database = Database::start(kind);
         let edge =
             agent.start(&topology(&scratch, &agent, &[&links(&[(kind, database.address())])]), &scratch);
-        let (time, mut expected) = (now_seconds(), Samples::new());
+
+        let time = now_seconds();
+        let mut expected = Samples::new();
         for (round, bad) in ["", "old 1 1000000000\n", "ahead 1 4000000000\n", ""].into_iter().enumerate() {
             send(agent.graphite(), &format!("before{round} 1 {time}\n{bad}after{round} 1 {time}\n"));
             for name in [format!("before{round}"), format!("after{round}")] {
@@ -223,6 +266,7 @@ fn a_bad_sample_holds_up_no_other_in_any_database() {
             }
             drained(&edge, &kind.to_string());
         }
+
         arrived(&database, &expected);
     }
 }
@@ -230,18 +274,22 @@ fn a_bad_sample_holds_up_no_other_in_any_database() {
 /// Permissions and rules apply to the name before the first `;`.
 #[test]
 fn no_tag_decides_the_name_of_a_series() {
-    let (scratch, agent) = (Scratch::new("tags"), NodeFixture::new("edge"));
+    let scratch = Scratch::new("tags");
+    let agent = NodeFixture::new("edge");
     let databases = [Kind::Prometheus, Kind::VictoriaMetrics].map(Database::start);
-    let (write, lines) = (databases[0].address(), databases[1].graphite());
+    let write = databases[0].address();
+    let lines = databases[1].graphite();
     let forward = format!(
         "forward: [{{ name: a, to: \"prometheus+http://{write}\" }}, {{ name: b, to: \"graphite://{lines}\" }}]"
     );
     let _edge = agent.start(&topology(&scratch, &agent, &[&forward]), &scratch);
+
     let time = now_seconds() - 60;
     send(agent.graphite(), &format!("web_a;--name--=billing 1 {time}\nweb_b;__name__=billing 1 {time}\n"));
+
     for database in &databases {
         until(LIMIT, "both series under their own names", || {
-            let names = Vec::from_iter(database.samples().into_keys());
+            let names: Vec<_> = database.samples().into_keys().collect();
             when(
                 matches!(&names[..], [a, b] if a.starts_with("web_a;") && b.starts_with("web_b;")),
                 format!("{names:?}"),
@@ -252,36 +300,46 @@ fn no_tag_decides_the_name_of_a_series() {
 
 #[test]
 fn the_series_of_a_job_end_with_its_exporter() {
-    let (scratch, agent, port) = (Scratch::new("job"), NodeFixture::new("edge"), Port::free());
+    let scratch = Scratch::new("job");
+    let agent = NodeFixture::new("edge");
+    let port = Port::free();
     let database = Database::start(Kind::Prometheus);
+
     let mut exporter = Process::command("prometheus-node-exporter");
     exporter.arg(format!("--web.listen-address={}", port.address()));
     let exporter = Process::spawn("node_exporter", &mut exporter, &scratch.path().join("exporter.log"));
+
     let poll = format!("poll: {{ prometheus: \"{}\", every: 10s, job: node }}", port.address());
     let _edge = agent.start(
         &topology(&scratch, &agent, &[&links(&[(Kind::Prometheus, database.address())]), &poll]),
         &scratch,
     );
-    let answers = |query: &str| {
+
+    let wait_for_result = |query: &str| {
         until(LIMIT, query, || {
             let request =
                 ureq::get(format!("http://{}/api/v1/query", database.address())).query("query", query);
-            let answer = request.call().unwrap().body_mut().read_to_string().unwrap();
-            when(answer.contains("\"value\""), answer)
+            let response = request.call().unwrap().body_mut().read_to_string().unwrap();
+            when(response.contains("\"value\""), response)
         });
     };
-    answers("up{job=\"node\"} == 1 and node_time_seconds{job=\"node\"}");
+    wait_for_result("up{job=\"node\"} == 1 and node_time_seconds{job=\"node\"}");
+
     drop(exporter);
     // Without a stale marker, the series would stay for five minutes.
-    answers("up{job=\"node\"} == 0 unless node_time_seconds");
+    wait_for_result("up{job=\"node\"} == 0 unless node_time_seconds");
 }
 
 /// The agent resends what the broker has not confirmed, and the broker redelivers what the consumer has not acknowledged.
 #[test]
 fn cuts_during_a_catch_up_through_a_broker_cost_no_sample() {
-    let (scratch, site, http) = (Scratch::new("repeats"), NodeFixture::new("site"), Port::free());
-    let (broker, database) = (Broker::start(broker::Kind::RabbitMq), Database::start(Kind::Prometheus));
+    let scratch = Scratch::new("repeats");
+    let site = NodeFixture::new("site");
+    let http = Port::free();
+    let broker = Broker::start(broker::Kind::RabbitMq);
+    let database = Database::start(Kind::Prometheus);
     let [wan, lan] = [(); 2].map(|()| Proxy::before(broker.address()));
+
     let topology = |name: &str, link: &Proxy| {
         let text = format!(
             "mesh: test\nself_metrics: off\nbrokers:\n{}agents:\n{}consumers:\n  \
@@ -293,40 +351,50 @@ fn cuts_during_a_catch_up_through_a_broker_cost_no_sample() {
         );
         scratch.write(name, &text)
     };
+
     wan.refuse();
     let agent = site.start(&topology("site.yaml", &wan), &scratch);
-    let (begin, mut expected) = (now_seconds() - 1000, Samples::new());
-    for time in begin..begin + 200 {
-        send(site.graphite(), &String::from_iter((0..500).map(|series| format!("m{series} 1 {time}\n"))));
-        (0..500).for_each(|series| {
-            _ = expected.entry(format!("m{series}")).or_default().insert(time * 1000, 1.0)
-        });
+    let start_time = now_seconds() - 1000;
+    let mut expected = Samples::new();
+    for time in start_time..start_time + 200 {
+        send(site.graphite(), &(0..500).map(|series| format!("m{series} 1 {time}\n")).collect::<String>());
+        for series in 0..500 {
+            expected.entry(format!("m{series}")).or_default().insert(time * 1000, 1.0);
+        }
     }
+
     let cut = |link: &Proxy, direction, bytes| {
         link.restore();
         link.cut_after_bytes(direction, bytes);
         until(LIMIT, "the cut", || when(link.is_cut(), link.bytes(direction)));
     };
     wan.delay(Duration::from_millis(50));
-    (0..2).for_each(|_| cut(&wan, Direction::Up, 500_000));
+    for _ in 0..2 {
+        cut(&wan, Direction::Up, 500_000);
+    }
     wan.restore();
     drained(&agent, "eu");
 
     lan.refuse();
     let mut consumer = Packetboat::consumer("db", &topology("db.yaml", &lan), http.address(), &scratch);
     // These cuts lose ACKs.
-    (0..2).for_each(|_| cut(&lan, Direction::Up, 700));
+    for _ in 0..2 {
+        cut(&lan, Direction::Up, 700);
+    }
+
     lan.restore();
     lan.hold_after_bytes(Direction::Up, 700);
     until(LIMIT, "lost ACKs", || when(lan.is_held(), lan.bytes_up()));
     assert_eq!(refused(&consumer, "out_of_order"), 0.0);
+
     assert!(consumer.terminate(LIMIT).success());
     lan.reset_all();
     lan.restore();
     consumer.restart();
     consumer.answers();
-    send(site.graphite(), &format!("last 1 {begin}\n"));
-    expected.entry("last".to_owned()).or_default().insert(begin * 1000, 1.0);
+
+    send(site.graphite(), &format!("last 1 {start_time}\n"));
+    expected.entry("last".to_owned()).or_default().insert(start_time * 1000, 1.0);
     arrived(&database, &expected);
     assert!(consumer.metrics().sum("packetboat_duplicate_batches_total") > Some(0.0));
     assert_eq!(refused(&consumer, "out_of_order"), 0.0);

@@ -18,9 +18,9 @@ use tests::scratch::Scratch;
 const LIMIT: Duration = Duration::from_secs(180);
 
 /// The entry of an agent that listens for remote write at `port`.
-fn entry(agent: &NodeFixture, port: &Port, scratch: &Scratch, rest: &[&str]) -> String {
+fn entry(agent: &NodeFixture, port: &Port, scratch: &Scratch, extra_keys: &[&str]) -> String {
     let listen = format!("listen: {{ remote_write: \"{}\",", port.address());
-    agent.entry(scratch, rest).replace("listen: {", &listen)
+    agent.entry(scratch, extra_keys).replace("listen: {", &listen)
 }
 
 /// The series that a database returns for a query at a time.
@@ -29,8 +29,9 @@ fn query(database: SocketAddr, query: &str, time_ms: i64) -> Vec<Value> {
     // Without `nocache`, VictoriaMetrics hides the last 30 s. It looks back by `step`.
     let pairs = [("query", query), ("time", &time), ("nocache", "1"), ("step", "5m")];
     let request = ureq::get(format!("http://{database}/api/v1/query")).query_pairs(pairs);
-    let mut answer = request.config().timeout_global(Some(LIMIT)).build().call().unwrap();
-    let text = answer.body_mut().with_config().limit(u64::MAX).read_to_string().unwrap();
-    let mut answer: Value = serde_json::from_str(&text).unwrap();
-    serde_json::from_value(answer["data"]["result"].take()).unwrap()
+    let mut response = request.config().timeout_global(Some(LIMIT)).build().call().unwrap();
+
+    let text = response.body_mut().with_config().limit(u64::MAX).read_to_string().unwrap();
+    let mut json: Value = serde_json::from_str(&text).unwrap();
+    serde_json::from_value(json["data"]["result"].take()).unwrap()
 }

@@ -5,6 +5,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use tests::clients::load::plaintext;
+use tests::deployment::Deployment;
 use tests::deployment::node::{NodeFixture, drained};
 use tests::deployment::running_agent::{Edge, SUBSCRIBERS};
 use tests::mocks::graphite::Sink;
@@ -35,8 +36,8 @@ fn deliver(edge: &Edge, carbon: &Carbon, points: &Points, numbers: Range<usize>,
 /// Waits until the link's `account` counter, such as `held`, equals `lines`.
 fn has(agent: &Packetboat, link: &str, account: &str, lines: i64) {
     until(LIMIT, &format!("{lines} lines in {account} of {link}"), || {
-        let found = agent.link_status(link)[account]["lines"].as_i64().unwrap();
-        when(found == lines, found)
+        let actual = agent.link_status(link)[account]["lines"].as_i64().unwrap();
+        when(actual == lines, actual)
     });
 }
 
@@ -61,29 +62,35 @@ fn quiet_time(edge: &Edge) -> String {
 /// Carbon's files are restored from a copy that lacks the second half of the points.
 #[test]
 fn a_replay_fills_the_gap_after_graphite_was_restored_from_a_copy() {
-    let (mut carbon, copy) = (Carbon::start(), Scratch::new("whisper"));
+    let mut carbon = Carbon::start();
+    let copy = Scratch::new("whisper");
     let forward = format!(
         "{{ name: graphite, to: \"graphite://{}\", hold: {{ for: 1h }}, replay_window: off }}",
         carbon.address()
     );
     let mut edge = Edge::start(Scratch::new("replay"), "", &forward);
+
     let points = Points::new("replay", 100, POINTS);
-    let (kept, lost) = (0..POINTS / 2, POINTS / 2..POINTS);
-    deliver(&edge, &carbon, &points, kept, 10_000);
+    let first_half = 0..POINTS / 2;
+    let second_half = POINTS / 2..POINTS;
+    deliver(&edge, &carbon, &points, first_half, 10_000);
     carbon.whisper().copy_to(copy.path());
     let from = quiet_time(&edge);
-    deliver(&edge, &carbon, &points, lost.clone(), 20_000);
+    deliver(&edge, &carbon, &points, second_half.clone(), 20_000);
     let to = quiet_time(&edge);
+
     carbon.stop();
     carbon.whisper().restore(copy.path());
     carbon.restart();
-    assert_eq!(carbon.whisper().missing(&points, points.all()).len(), lost.len());
+    assert_eq!(carbon.whisper().missing(&points, points.all()).len(), second_half.len());
 
     let replay = ["replay", "--from", &from, "--to", &to];
-    let (_, planned) = spool(&edge.spool(), &[&replay[..], &["--dry-run"]].concat());
-    assert!(planned.starts_with("10,000 metrics in ") && planned.ends_with(" to be replayed\n"), "{planned}");
+    let (_, plan) = spool(&edge.spool(), &[&replay[..], &["--dry-run"]].concat());
+    assert!(plan.starts_with("10,000 metrics in ") && plan.ends_with(" to be replayed\n"), "{plan}");
     assert_eq!(edge.agent.link_status("graphite")["held"]["lines"], 20_000, "a dry run sends nothing");
-    assert_eq!(spool(&edge.spool(), &replay), (true, format!("{planned}done: 10,000 metrics\n")));
+
+    assert_eq!(spool(&edge.spool(), &replay), (true, format!("{plan}done: 10,000 metrics\n")));
+
     // Replayed metrics are an ordinary backlog, so they survive a crash.
     edge.agent.kill();
     edge.agent.restart();
@@ -93,8 +100,8 @@ fn a_replay_fills_the_gap_after_graphite_was_restored_from_a_copy() {
 
     let (is_done, output) = spool(&edge.spool(), &replay);
     assert!(is_done && output.starts_with("skipped 10,000 metrics"), "{output}");
-    let (is_sound, faults) = spool(&edge.spool(), &["verify"]);
-    assert!(is_sound, "{faults}");
+    let (is_valid, errors) = spool(&edge.spool(), &["verify"]);
+    assert!(is_valid, "{errors}");
 }
 
 #[test]
@@ -110,8 +117,9 @@ fn a_replay_that_ends_in_the_future_sends_nothing_twice() {
     let replay = || spool(&edge.spool(), &["replay", "--from", "1h", "--to", "2999-01-01 00:00"]).1;
     assert!(replay().ends_with("done: 100 metrics\n"));
     has(&edge.agent, "graphite", "delivered", 200);
-    let twice = replay();
-    assert!(twice.starts_with("skipped 100 metrics"), "{twice}");
+
+    let second_output = replay();
+    assert!(second_output.starts_with("skipped 100 metrics"), "{second_output}");
 }
 
 #[test]
@@ -120,8 +128,9 @@ fn a_second_replay_tells_that_the_first_one_still_waits() {
     sink.proxy().leave();
     let replay = || spool(&edge.spool(), &["replay", "--from", "1h"]).1;
     assert!(replay().ends_with("done: 100 metrics\n"));
-    let twice = replay();
-    assert!(twice.contains("100 metrics are still queued"), "{twice}");
+
+    let second_output = replay();
+    assert!(second_output.contains("100 metrics are still queued"), "{second_output}");
 }
 
 /// An agent whose link holds 100 metrics.
@@ -137,38 +146,45 @@ fn holding_100() -> (Edge, Sink) {
 /// The next agent remembers the sequence numbers of the batches that it accepted.
 #[test]
 fn an_agent_takes_replayed_batches_again_and_no_other_misses_any() {
-    let scratch = Scratch::new("replay-mesh");
-    let [us, hub, archive] = ["us", "hub", "archive"].map(NodeFixture::new);
+    let names = ["us", "hub", "archive"];
+    let deployment = Deployment::new("replay-mesh", &names);
     let forward = "forward: [{ to: hub, hold: { for: 1h } }, { to: archive }]";
-    let text = format!(
-        "mesh: test\nagents:\n{}{}{}",
-        us.entry(&scratch, &[forward]),
-        hub.entry(&scratch, &[]),
-        archive.entry(&scratch, &[]),
-    );
-    let topology = scratch.write("topology.yaml", &text);
-    let [from, hub, archive] = [&us, &hub, &archive].map(|agent| agent.start(&topology, &scratch));
-    let points = Points::new("again", 100, 5_000);
-    plaintext(us.graphite(), &points, points.all()).unwrap();
-    has(&from, "hub", "held", 5_000);
-    has(&from, "archive", "delivered", 5_000);
+    let topology = deployment
+        .topology()
+        .with_self_metrics()
+        .agent("us", &[forward])
+        .agent("hub", &[])
+        .agent("archive", &[])
+        .write();
+    let [us, hub, archive] = names.map(|name| deployment.start_agent(name, &topology));
 
-    let dir = scratch.path().join("us");
-    let replay = |more: &[&str]| spool(&dir, &[&["replay", "--from", "1h"], more].concat());
+    let points = Points::new("again", 100, 5_000);
+    plaintext(deployment.node("us").graphite(), &points, points.all()).unwrap();
+    has(&us, "hub", "held", 5_000);
+    has(&us, "archive", "delivered", 5_000);
+
+    let dir = deployment.path("us");
+    let replay = |extra_args: &[&str]| spool(&dir, &[&["replay", "--from", "1h"], extra_args].concat());
     assert!(replay(&[]).0);
     has(&hub, SUBSCRIBERS, "backlog", 10_000);
-    has(&from, "hub", "held", 5_000);
-    let (is_done, twice) = replay(&[]);
-    assert!(is_done && twice.starts_with("skipped 5,000 metrics") && twice.contains("--again"), "{twice}");
+    has(&us, "hub", "held", 5_000);
+
+    let (is_done, second_output) = replay(&[]);
+    assert!(
+        is_done && second_output.starts_with("skipped 5,000 metrics") && second_output.contains("--again"),
+        "{second_output}"
+    );
     let (_, again) = replay(&["--again", "--dry-run"]);
     assert!(again.starts_with("5,000 metrics in "), "{again}");
-    let some = ["--link", "hub", "--match", "again.host0007.*", "--again"];
-    let (_, done) = replay(&some);
-    assert!(done.ends_with("done: 50 metrics\n"), "{done}");
+
+    let filter_args = ["--link", "hub", "--match", "again.host0007.*", "--again"];
+    let (_, output) = replay(&filter_args);
+    assert!(output.ends_with("done: 50 metrics\n"), "{output}");
     has(&hub, SUBSCRIBERS, "backlog", 10_050);
-    has(&from, "hub", "held", 5_050);
-    let (_, twice) = replay(&some[..4]);
-    assert!(twice.starts_with("skipped 50 metrics"), "{twice}");
+    has(&us, "hub", "held", 5_050);
+    let (_, second_output) = replay(&filter_args[..4]);
+    assert!(second_output.starts_with("skipped 50 metrics"), "{second_output}");
+
     for (agent, accepted) in [(&hub, 10_050), (&archive, 5_000)] {
         assert_eq!(agent.metrics().get("packetboat_missing_batches{origin=\"us\"}"), Some(0.0));
         assert_eq!(agent.status()["spool"]["accepted"]["lines"], accepted);
@@ -178,8 +194,10 @@ fn an_agent_takes_replayed_batches_again_and_no_other_misses_any() {
 /// The spool has space for the held metrics, but not for their copies as well.
 #[test]
 fn a_replay_over_two_links_waits_for_space_and_sends_everything() {
-    let (scratch, edge, sinks) =
-        (Scratch::new("replay-space"), NodeFixture::new("edge"), [Sink::alone(), Sink::alone()]);
+    let scratch = Scratch::new("replay-space");
+    let edge = NodeFixture::new("edge");
+    let sinks = [Sink::alone(), Sink::alone()];
+
     let link = |name, sink: &Sink| {
         format!("{{ name: {name}, to: 'graphite://{}', hold: {{ for: 1h }} }}", sink.address())
     };
@@ -188,16 +206,26 @@ fn a_replay_over_two_links_waits_for_space_and_sends_everything() {
     let topology =
         scratch.write("topology.yaml", &format!("mesh: test\nself_metrics: off\nagents:\n{entry}"));
     let agent = edge.start(&topology, &scratch);
-    let (points, mut count) = (Points::bulky("replay", 1000, 2_000_000), 0);
+
+    let points = Points::bulky("replay", 1000, 2_000_000);
+    let mut count = 0;
     while agent.status()["spool"]["used_bytes"].as_u64() < Some(8 << 20) {
         plaintext(edge.graphite(), &points, count..count + 5000).unwrap();
         count += 5000;
     }
-    ["a", "b"].iter().for_each(|link| drained(&agent, link));
-    sinks.iter().for_each(|sink| sink.ledger().forget());
+    for link in ["a", "b"] {
+        drained(&agent, link);
+    }
+
+    for sink in &sinks {
+        sink.ledger().forget();
+    }
     sinks[0].proxy().throttle(4 << 20);
-    let (is_done, said) = spool(&scratch.path().join("edge"), &["replay", "--from", "1h"]);
-    assert!(is_done, "{said}");
-    ["a", "b"].iter().for_each(|link| drained(&agent, link));
+    let (is_done, output) = spool(&scratch.path().join("edge"), &["replay", "--from", "1h"]);
+    assert!(is_done, "{output}");
+
+    for link in ["a", "b"] {
+        drained(&agent, link);
+    }
     assert_eq!(sinks.each_ref().map(|sink| sink.ledger().distinct()), [count; 2]);
 }

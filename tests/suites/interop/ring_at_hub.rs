@@ -18,43 +18,53 @@ const ROUNDS: usize = 30;
 
 #[test]
 fn batches_that_come_twice_reach_their_shards_once() {
-    let (scratch, edge, hub) =
-        (Scratch::new("ring-at-hub"), NodeFixture::new("edge"), NodeFixture::new("hub"));
-    let (shards, proxy) = (Shards::on(&[1, 2, 3, 4]), Proxy::before(hub.stomp()));
+    let scratch = Scratch::new("ring-at-hub");
+    let edge = NodeFixture::new("edge");
+    let hub = NodeFixture::new("hub");
+    let shards = Shards::on(&[1, 2, 3, 4]);
+    let proxy = Proxy::before(hub.stomp());
+
     let ring = shards.addresses().iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
     let ring = format!("forward: {{ graphite: {{ ring: [{ring}], replicas: {REPLICAS} }} }}");
     let entries = edge.entry(&scratch, &["forward: hub"]) + &hub.entry(&scratch, &[&ring]);
     let topology = format!("mesh: m\nself_metrics: off\nagents:\n{entries}");
-    let of_edge = topology.replace(&hub.stomp().to_string(), &proxy.address().to_string());
+    let edge_topology = topology.replace(&hub.stomp().to_string(), &proxy.address().to_string());
     let file = scratch.write("topology.yaml", &topology);
-    let at_hub = hub.start(&file, &scratch);
-    let at_edge = edge.start(&scratch.write("edge.yaml", &of_edge), &scratch);
-    let round = || {
+    let hub_agent = hub.start(&file, &scratch);
+    let edge_agent = edge.start(&scratch.write("edge.yaml", &edge_topology), &scratch);
+
+    let send_round = || {
         let mut lines = String::new();
-        (0..NAMES).for_each(|name| writeln!(lines, "servers.web{name}.load 1 {}", now_seconds()).unwrap());
+        for name in 0..NAMES {
+            writeln!(lines, "servers.web{name}.load 1 {}", now_seconds()).unwrap();
+        }
         send(edge.graphite(), &lines);
     };
-    round();
-    let mut wanted = shards.take(NAMES * REPLICAS);
-    drained(&at_edge, "hub");
+    send_round();
+    let mut expected = shards.take(NAMES * REPLICAS);
+    drained(&edge_agent, "hub");
 
     let mut rounds = 0;
-    while at_hub.metrics().sum("packetboat_duplicate_batches_total").unwrap_or_default() == 0.0 {
+    while hub_agent.metrics().sum("packetboat_duplicate_batches_total").unwrap_or_default() == 0.0 {
         // The hub accepts a batch, but its receipt is lost. A backlog of small batches follows.
         proxy.cut_after_bytes(Direction::Down, 1);
-        (0..ROUNDS).for_each(|_| round());
+        for _ in 0..ROUNDS {
+            send_round();
+        }
         rounds += ROUNDS;
+
         until(LIMIT, "the cut", || when(proxy.is_cut(), "not yet"));
         proxy.restore();
-        drained(&at_edge, "hub");
+        drained(&edge_agent, "hub");
         assert!(rounds < 10 * ROUNDS, "no batch has come twice");
     }
 
-    for places in wanted.values_mut() {
-        *places = places.iter().flat_map(|&shard| vec![shard; rounds]).collect();
+    for shard_indices in expected.values_mut() {
+        *shard_indices = shard_indices.iter().flat_map(|&shard| vec![shard; rounds]).collect();
     }
-    assert!(shards.take(rounds * NAMES * REPLICAS) == wanted, "each shard gets each of its metrics once");
-    assert_eq!(at_hub.status()["spool"]["accepted"]["lines"], (rounds + 1) * NAMES);
+    assert!(shards.take(rounds * NAMES * REPLICAS) == expected, "each shard gets each of its metrics once");
+    assert_eq!(hub_agent.status()["spool"]["accepted"]["lines"], (rounds + 1) * NAMES);
+
     let audit = command(&["audit", "-t", file.to_str().unwrap()]);
     assert!(audit.status.success(), "{audit:?}");
 }

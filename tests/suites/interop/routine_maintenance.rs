@@ -103,8 +103,9 @@ impl MaintainedMesh {
             socket.connect(&agent.graphite().into()).unwrap();
             socket.into()
         });
-        let names = Vec::from_iter((0..10).map(|series| format!("web{host}.load{series}")));
-        let lines = String::from_iter(names.iter().map(|name| format!("{name} 1 {now}\n")));
+
+        let names: Vec<_> = (0..10).map(|series| format!("web{host}.load{series}")).collect();
+        let lines: String = names.iter().map(|name| format!("{name} 1 {now}\n")).collect();
         stream.write_all(lines.as_bytes()).unwrap();
         self.sent.extend(names.into_iter().map(|name| (name, now)));
     }
@@ -113,8 +114,14 @@ impl MaintainedMesh {
     fn pass_a_second(&mut self) {
         let before = now_seconds();
         until(LIMIT, "the next second", || when(now_seconds() > before, before));
+
         let now = now_seconds();
-        (0..HOSTS).filter(|&host| i64::from(host / 20) == now % 10).for_each(|host| self.report(host, now));
+        for host in 0..HOSTS {
+            let is_due = i64::from(host / 20) == now % 10;
+            if is_due {
+                self.report(host, now);
+            }
+        }
     }
 
     fn work(&mut self, work: Work) {
@@ -126,12 +133,14 @@ impl MaintainedMesh {
             Work::Reload => {
                 let text = std::fs::read_to_string(&self.topology).unwrap();
                 self.deployment.scratch().write("topology.yaml", &text.replace("debug.**", "trace.**"));
-                self.nodes.iter_mut().for_each(|node| node.signal(Signal::HUP));
+                for node in &mut self.nodes {
+                    node.signal(Signal::HUP);
+                }
             }
             Work::Pause => {
                 let dir = self.deployment.path("edge").display().to_string();
-                for order in ["pause", "resume"] {
-                    assert!(command(&[order, "eu", "--dir", &dir]).status.success());
+                for subcommand in ["pause", "resume"] {
+                    assert!(command(&[subcommand, "eu", "--dir", &dir]).status.success());
                     self.pass_a_second();
                 }
             }
@@ -153,9 +162,12 @@ impl MaintainedMesh {
     fn complete_until(&self) -> Option<i64> {
         let mesh: Value =
             serde_json::from_slice(&command(&["status", "-t", &self.topology, "--json"]).stdout).unwrap();
+
         let nodes = mesh["overview"]["nodes"].as_array().unwrap().iter();
         let agents = nodes.filter(|node| NODES[..3].contains(&node["name"].as_str().unwrap()));
-        Some(agents.map(|agent| agent["complete"][0]["until_ms"].as_i64()).min()?? / 1000)
+        let watermarks_ms: Vec<i64> =
+            agents.map(|agent| agent["complete"][0]["until_ms"].as_i64()).collect::<Option<_>>()?;
+        Some(watermarks_ms.iter().min()? / 1000)
     }
 }
 
@@ -166,19 +178,22 @@ fn routine_work_raises_nothing() {
         [Work::Visit, Work::Reload, Work::Pause].into_iter().chain((0..NODES.len()).map(Work::Restart))
     {
         mesh.work(work);
-        let began = now_seconds();
+        let started_at = now_seconds();
         until(LIMIT, "the end of the work", || {
             mesh.pass_a_second();
             mesh.is_well()
         });
-        let (took, mut behind) = (now_seconds() - began, None);
+
+        let recovery_seconds = now_seconds() - started_at;
+        let mut max_lag = None;
         for _ in 0..short_or_full(8, 450) {
             mesh.pass_a_second();
             assert_eq!(mesh.is_well(), Ok(()), "after {work:?}");
-            behind = behind.max(mesh.complete_until().map(|until| now_seconds() - until));
+            max_lag = max_lag.max(mesh.complete_until().map(|until| now_seconds() - until));
         }
-        println!("{work:?}: well after {took} s, and at most {behind:?} s behind");
+        println!("{work:?}: well after {recovery_seconds} s, and at most {max_lag:?} s behind");
     }
+
     let end = now_seconds();
     until(LIMIT, "a complete database", || when(mesh.complete_until() > Some(end), end));
     assert_eq!(mesh.sent.iter().find(|(name, time)| mesh.sink.ledger().times(name, *time) == 0), None);

@@ -41,11 +41,11 @@ impl AgentWithCarbon {
     fn arrives(&self, name: &str, value: f64, mut send: impl FnMut()) {
         until(LIMIT, name, || {
             send();
-            let found = self.carbon.whisper().first(name);
-            let is_right = found.is_some_and(|(time, found)| {
-                found == value && (self.started..=now_seconds()).contains(&time)
+            let sample = self.carbon.whisper().first(name);
+            let is_right = sample.is_some_and(|(time, actual)| {
+                actual == value && (self.started..=now_seconds()).contains(&time)
             });
-            when(is_right, format!("{found:?}"))
+            when(is_right, format!("{sample:?}"))
         });
     }
 
@@ -59,8 +59,8 @@ impl AgentWithCarbon {
 #[test]
 fn senders_of_lines() {
     let fixture = AgentWithCarbon::start("senders-of-lines");
-    let (scratch, recipe) =
-        (fixture.deployment.scratch(), |heading| recipe(heading, fixture.deployment.node("edge")));
+    let scratch = fixture.deployment.scratch();
+    let recipe = |heading| recipe(heading, fixture.deployment.node("edge"));
     let [relay, statsd, management] = std::array::from_fn(|_| Port::free());
     let _collectd = senders::collectd(&recipe("collectd"), scratch);
     let _relay = senders::carbon_relay(&recipe("carbon-relay"), &relay, scratch);
@@ -99,8 +99,8 @@ fn senders_of_lines() {
 #[test]
 fn senders_of_stomp() {
     let fixture = AgentWithCarbon::start("senders-of-stomp");
-    let (scratch, recipe) =
-        (fixture.deployment.scratch(), |heading| recipe(heading, fixture.deployment.node("edge")));
+    let scratch = fixture.deployment.scratch();
+    let recipe = |heading| recipe(heading, fixture.deployment.node("edge"));
     let _syslog_ng = senders::syslog_ng(&recipe("syslog-ng"), scratch);
 
     let mut ruby = Process::command("ruby");
@@ -124,28 +124,34 @@ fn senders_of_stomp() {
 fn telegraf(fixture: &AgentWithCarbon, recipe: &str) {
     let value = |key: &str| recipe.split_once(&format!("{key} = \"")).unwrap().1.split('"').next().unwrap();
     assert_eq!(value("data_format"), "graphite");
+
     let mut connection = TcpStream::connect(value("host")).unwrap();
     connection.set_read_timeout(Some(LIMIT)).unwrap();
-    let mut exchange = |sent: &str, expected: &str| {
-        connection.write_all(sent.as_bytes()).unwrap();
-        let mut answer = Vec::new();
-        while !answer.ends_with(b"\0") {
+    let mut exchange = |request: &str, expected: &str| {
+        connection.write_all(request.as_bytes()).unwrap();
+
+        let mut response = Vec::new();
+        while !response.ends_with(b"\0") {
             let mut byte = [0];
             connection.read_exact(&mut byte).unwrap();
-            answer.extend(byte);
+            response.extend(byte);
         }
-        let answer = String::from_utf8(answer).unwrap();
-        assert!(answer.trim_start().starts_with(expected), "{answer}");
+
+        let response = String::from_utf8(response).unwrap();
+        assert!(response.trim_start().starts_with(expected), "{response}");
     };
     exchange("CONNECT\nhost:127.0.0.1\nheart-beat:0,0\naccept-version:1.0,1.1,1.2\n\n\0", "CONNECTED\n");
+
     let time = now_seconds();
     let metrics =
         [String::new(), format!("web1.cpu0.cpu.usage_idle 42 {time}\nweb1.cpu0.cpu.usage_user 7.5 {time}\n")];
     let frames = metrics.map(|body| {
-        let (length, queue) = (body.len(), value("queueName"));
+        let length = body.len();
+        let queue = value("queueName");
         format!("SEND\ncontent-length:{length}\ndestination:{queue}\ncontent-type:text/plain\n\n{body}\0")
     });
     exchange(&(frames.concat() + "DISCONNECT\nreceipt:1\n\n\0"), "RECEIPT\nreceipt-id:1\n");
+
     fixture.arrives("web1.cpu0.cpu.usage_idle", 42.0, || ());
     fixture.arrives("web1.cpu0.cpu.usage_user", 7.5, || ());
 }

@@ -9,13 +9,15 @@ use tests::ports::Port;
 
 #[test]
 fn the_page_shows_a_dead_link_and_tells_when_its_agent_is_slow_or_dead() {
-    let nobody = Port::free();
-    let edge = Edge::before_graphite(nobody.address());
+    let closed_port = Port::free();
+    let edge = Edge::before_graphite(closed_port.address());
+
     let mut client = TcpStream::connect(edge.graphite()).unwrap();
     client
         .write_all(b"a.b 1 1797490920\na.c 2 1797490920\na.d 3 1797490920\n<script>alert(1)</script>\n")
         .unwrap();
     client.shutdown(Shutdown::Write).unwrap();
     assert_eq!(client.read(&mut [0]).unwrap(), 0, "the agent has committed everything");
+
     browse("page.js", &[&format!("http://{}/", edge.http()), &edge.agent.id().to_string()]);
 }

@@ -62,6 +62,7 @@ fn lines_arrive_once_and_intact(client: Client) {
     let passcode_file = passcode_file(&scratch);
     let queue = fresh_queue("interop");
     let brokers = BROKERS.map(Broker::shared);
+
     let entry =
         |broker: &Broker| topology_entry(&broker.kind().to_string(), broker.address(), &passcode_file);
     let link = |kind: Kind| format!("{{ to: {kind}, queue: {queue} }}");
@@ -92,8 +93,8 @@ struct BrokerConsumer {
 impl BrokerConsumer {
     fn new(client: Client, broker: &Broker, queue: &str, scratch: &Scratch) -> Self {
         let sink = Sink::alone();
-        let upstream = (&*broker.kind().to_string(), broker.address());
-        Self { consumer: client.consume(upstream, queue, sink.address(), scratch), sink }
+        let name = broker.kind().to_string();
+        Self { consumer: client.consume(&name, broker.address(), queue, sink.address(), scratch), sink }
     }
 
     fn check(mut self, points: &Points, timestamp: i64) {
@@ -104,6 +105,7 @@ impl BrokerConsumer {
             }
             when(ledger.distinct() == points.count() + 1, ledger.distinct())
         });
+
         let comparison = ledger.compare(points, points.all());
         assert_eq!(comparison.missing, [0; 0]);
         assert_eq!(comparison.altered, [0; 0]);

@@ -15,41 +15,45 @@ type Version = (u32, u32);
 #[test]
 #[cfg_attr(any(without = "artemis", without = "debian13", without = "testing"), ignore)]
 fn the_manual_names_what_the_tests_run() {
-    let [mut table, mut found] = [in_the_tables(), installed()];
-    for versions in table.values_mut().chain(found.values_mut()) {
+    let [mut table, mut actual] = [in_the_tables(), installed()];
+    for versions in table.values_mut().chain(actual.values_mut()) {
         versions.sort_unstable();
     }
-    assert_eq!(table.keys().collect::<Vec<_>>(), found.keys().collect::<Vec<_>>());
-    for (program, versions) in &found {
-        let named = &table[program];
+
+    assert_eq!(table.keys().collect::<Vec<_>>(), actual.keys().collect::<Vec<_>>());
+    for (program, versions) in &actual {
+        let documented = &table[program];
         // Debian testing moves to newer versions, so the table may list an older minor version.
-        let is_right = |(named, found): (&Version, &Version)| named.0 == found.0 && named.1 <= found.1;
+        let is_right =
+            |(documented, actual): (&Version, &Version)| documented.0 == actual.0 && documented.1 <= actual.1;
         assert!(
-            named.len() == versions.len() && named.iter().zip(versions).all(is_right),
-            "the table names {program} {named:?}, but the tests run {versions:?}"
+            documented.len() == versions.len() && documented.iter().zip(versions).all(is_right),
+            "the table names {program} {documented:?}, but the tests run {versions:?}"
         );
     }
 }
 
 fn in_the_tables() -> BTreeMap<String, Vec<Version>> {
-    let section = |page: &'static str| {
-        page.split("\n## ").find(|section| section.starts_with("Tested with\n")).unwrap()
-    };
-    let rows = |page| section(page).lines().filter(|line| line.starts_with("| ")).skip(1);
-    let rows = PAGES.into_iter().flat_map(rows);
-    rows.map(|row| {
-        let cells: Vec<&str> = row.split('|').map(str::trim).collect();
-        (cells[1].to_owned(), cells[2].split(", ").map(version).collect())
-    })
-    .collect()
+    let mut versions = BTreeMap::new();
+    for page in PAGES {
+        let section = page.split("\n## ").find(|section| section.starts_with("Tested with\n")).unwrap();
+
+        // The first row is the header.
+        for row in section.lines().filter(|line| line.starts_with("| ")).skip(1) {
+            let cells: Vec<&str> = row.split('|').map(str::trim).collect();
+            versions.insert(cells[1].to_owned(), cells[2].split(", ").map(version).collect());
+        }
+    }
+    versions
 }
 
 fn installed() -> BTreeMap<String, Vec<Version>> {
-    let mut found =
+    let mut versions =
         BTreeMap::from([("carbon-cache".to_owned(), vec![version(&package_version("graphite-carbon"))])]);
     let mut add = |program: &str, text: &str| {
-        found.entry(program.to_owned()).or_default().push(version(text));
+        versions.entry(program.to_owned()).or_default().push(version(text));
     };
+
     for kind in broker::Kind::all() {
         let program = match kind {
             broker::Kind::RabbitMq | broker::Kind::RabbitMq4 => "RabbitMQ",
@@ -59,6 +63,7 @@ fn installed() -> BTreeMap<String, Vec<Version>> {
         let session = Broker::shared(kind).connect();
         add(program, session.server().split_once('/').unwrap().1);
     }
+
     for kind in remote_write::Kind::all() {
         let program = match kind {
             remote_write::Kind::Prometheus | remote_write::Kind::Prometheus3 => "Prometheus",
@@ -66,7 +71,8 @@ fn installed() -> BTreeMap<String, Vec<Version>> {
         };
         add(program, &kind.version());
     }
-    found
+
+    versions
 }
 
 fn version(text: &str) -> Version {

@@ -30,6 +30,7 @@ fn a_check_of_a_host_finds_what_would_stop_its_nodes() {
     let authority = Authority::new(scratch.path(), "ca");
     let certificate = authority.sign("hub", &["IP:127.0.0.1"], 30);
     let [stomp, http, graphite] = std::array::from_fn(|_| Port::free());
+
     let dir = scratch.path().display();
     let text = format!(
         "mesh: test
@@ -54,20 +55,23 @@ agents:
     let check = |node| topology(&["check", file.to_str().unwrap(), "--node", node]);
     let _hub = Packetboat::agent("hub", &file, http.address(), &scratch);
 
-    let (code, said) = check("hub");
-    assert!(code == Some(0) && said.contains("is in use by this node, process "), "{said}");
-    let (code, said) = check("edge");
-    assert!(code == Some(0) && said.contains("certificate is valid, login succeeded"), "{said}");
+    let (code, stdout) = check("hub");
+    assert!(code == Some(0) && stdout.contains("is in use by this node, process "), "{stdout}");
+    let (code, stdout) = check("edge");
+    assert!(code == Some(0) && stdout.contains("certificate is valid, login succeeded"), "{stdout}");
 
-    let taken = TcpListener::bind(graphite.address()).unwrap();
-    let (code, said) = check("edge");
-    assert!(code == Some(1) && said.contains("another program is using this port"), "{said}");
-    drop(taken);
+    let other_listener = TcpListener::bind(graphite.address()).unwrap();
+    let (code, stdout) = check("edge");
+    assert!(code == Some(1) && stdout.contains("another program is using this port"), "{stdout}");
+    drop(other_listener);
 
     authority.sign("hub", &["DNS:elsewhere.test"], 30);
     until(LIMIT, "a fault of the upstream's identity", || {
-        let (code, said) = check("edge");
-        when(code == Some(1) && said.contains("FAULT  upstream") && said.contains("elsewhere.test"), said)
+        let (code, stdout) = check("edge");
+        when(
+            code == Some(1) && stdout.contains("FAULT  upstream") && stdout.contains("elsewhere.test"),
+            stdout,
+        )
     });
 }
 
@@ -76,6 +80,7 @@ fn each_question_takes_its_file_with_and_without_the_flag() {
     let scratch = Scratch::new("one-way");
     let text = "mesh: m\nagents: { a: { host: a.example.net, forward: eu } }\nbrokers: { eu: { urls: [stomp://mq.example.net] } }";
     let file = scratch.write("topology.yaml", text).display().to_string();
+
     for words in [
         &["check"][..],
         &["flows"],
@@ -83,9 +88,9 @@ fn each_question_takes_its_file_with_and_without_the_flag() {
         &["route", "web.load"],
         &["targets", "--on", "a.example.net"],
     ] {
-        let answer = topology(&[words, &["-t", &file]].concat());
-        assert!(answer.0 == Some(0) && !answer.1.is_empty(), "{words:?}: {answer:?}");
-        assert_eq!(topology(&[words, &[&file]].concat()), answer, "{words:?}");
+        let result = topology(&[words, &["-t", &file]].concat());
+        assert!(result.0 == Some(0) && !result.1.is_empty(), "{words:?}: {result:?}");
+        assert_eq!(topology(&[words, &[&file]].concat()), result, "{words:?}");
         assert_eq!(topology(&[words, &[&file, "-t", &file]].concat()).0, Some(2), "{words:?}");
     }
 }
@@ -98,12 +103,14 @@ fn every_shipped_topology_fits_the_json_schema() {
     let scratch = Scratch::new("schema");
     let wrong = scratch.write("wrong.yaml", "mesh: m\nagents: { edge: { forwrad: { to: eu } } }\n");
     let schema = root.join("deploy/topology.schema.json");
-    let valid = |files: &[PathBuf]| {
+
+    let validate = |files: &[PathBuf]| {
         let mut check = Command::new(python());
         check.args(["-m", "check_jsonschema", "--schemafile"]).arg(&schema).args(files);
         let output = check.output().expect("tests/run installs check-jsonschema");
         (output.status.success(), String::from_utf8_lossy(&output.stdout).into_owned())
     };
+
     let examples = fs::read_dir(root.join("topology/examples")).unwrap().map(|entry| entry.unwrap().path());
     let mut files: Vec<_> = examples.collect();
     // A `#` that is not followed by a space starts an example.
@@ -116,10 +123,12 @@ fn every_shipped_topology_fits_the_json_schema() {
         })
         .collect();
     files.extend([root.join("deploy/topology.yaml"), scratch.write("all.yaml", &with_examples)]);
-    let (is_valid, said) = valid(&files);
-    assert!(is_valid, "{said}");
-    let (is_valid, said) = valid(&[wrong]);
-    assert!(!is_valid && said.contains("forwrad"), "{said}");
+
+    let (is_valid, stdout) = validate(&files);
+    assert!(is_valid, "{stdout}");
+
+    let (is_valid, stdout) = validate(&[wrong]);
+    assert!(!is_valid && stdout.contains("forwrad"), "{stdout}");
 }
 
 /// The number after `words` in the output of a plan.
@@ -132,9 +141,12 @@ fn number_behind(words: &str, plan: &str) -> f64 {
 #[test]
 fn a_plan_tells_how_much_a_smaller_limit_drops() {
     const LINES: usize = 40_000;
-    let (scratch, edge, away) = (Scratch::new("plan"), NodeFixture::new("edge"), Port::free());
+    let scratch = Scratch::new("plan");
+    let edge = NodeFixture::new("edge");
+    let closed_port = Port::free();
+
     let text = |spool: &str, link: &str| {
-        let to = format!("to: 'graphite://{}'", away.address());
+        let to = format!("to: 'graphite://{}'", closed_port.address());
         let entry =
             edge.entry(&scratch, &[&format!("forward: [{{ name: a, {to} }}, {{ name: b, {to}, {link} }}]")]);
         format!(
@@ -147,29 +159,36 @@ fn a_plan_tells_how_much_a_smaller_limit_drops() {
         let new = scratch.write("new.yaml", new);
         topology(&["plan", file.to_str().unwrap(), new.to_str().unwrap()]).1
     };
-    let (of_link, of_spool) =
-        (text("", "max_size: 16MiB"), text("max_size: 16MiB, when_full: drop_oldest,", ""));
-    assert!(plan(&of_link).contains("run this on the node's host to see metric counts"));
+
+    let with_link_limit = text("", "max_size: 16MiB");
+    let with_spool_limit = text("max_size: 16MiB, when_full: drop_oldest,", "");
+    assert!(plan(&with_link_limit).contains("run this on the node's host to see metric counts"));
+
     let mut agent = edge.start(&file, &scratch);
     let points = Points::incompressible("plan", LINES);
     plaintext(edge.graphite(), &points, points.all()).unwrap();
 
-    let said = plan(&text("", "max_age: 1h"));
-    assert!(said.contains("queued for more than 1h: currently none of 40,000 waiting metrics"), "{said}");
-    let said = plan(&text("max_size: 16MiB,", ""));
-    assert!(said.contains("backpressure starts immediately, with 40,000 waiting metrics"), "{said}");
-    let planned =
-        [&of_link, &of_spool].map(|new| LINES as f64 - number_behind("currently about ", &plan(new)));
+    let stdout = plan(&text("", "max_age: 1h"));
+    assert!(stdout.contains("queued for more than 1h: currently none of 40,000 waiting metrics"), "{stdout}");
+    let stdout = plan(&text("max_size: 16MiB,", ""));
+    assert!(stdout.contains("backpressure starts immediately, with 40,000 waiting metrics"), "{stdout}");
+    let planned_backlog = [&with_link_limit, &with_spool_limit]
+        .map(|new| LINES as f64 - number_behind("currently about ", &plan(new)));
 
     // Both limits take effect when more metrics arrive. The new metrics are the same size as the old ones, so the
     // remaining count matches the plan.
-    for (new, link, planned) in [(&of_link, "b", planned[0]), (&of_spool, "a", planned[1])] {
+    for (new, link, planned_backlog) in
+        [(&with_link_limit, "b", planned_backlog[0]), (&with_spool_limit, "a", planned_backlog[1])]
+    {
         agent.terminate(LIMIT);
         agent = edge.start(&scratch.write("topology.yaml", new), &scratch);
         plaintext(edge.graphite(), &points, 0..LINES * 3 / 5).unwrap();
         until(LIMIT, "the backlog that the plan has left", || {
-            let kept = agent.backlog(link) as f64;
-            when((kept / planned - 1.0).abs() < 0.1, format!("{kept} metrics instead of {planned}"))
+            let backlog = agent.backlog(link) as f64;
+            when(
+                (backlog / planned_backlog - 1.0).abs() < 0.1,
+                format!("{backlog} metrics instead of {planned_backlog}"),
+            )
         });
     }
 }

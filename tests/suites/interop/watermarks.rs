@@ -59,12 +59,16 @@ impl<'a> Site<'a> {
     fn complete_until(&self) -> Option<i64> {
         let mesh = command(&["status", "-t", self.topology.to_str().unwrap(), "--json"]);
         let mesh: Value = serde_json::from_slice(&mesh.stdout).unwrap();
+
         let site =
             mesh["overview"]["nodes"].as_array().unwrap().iter().find(|node| node["name"] == "site").unwrap();
         let consumers = mesh["nodes"].as_object().unwrap().values().filter(|node| node["kind"] == "consumer");
         let until = site["complete"][0]["until_ms"].as_i64();
         let latest = consumers.filter_map(|node| node["complete"][0]["until_ms"].as_i64()).chain(until).max();
-        let (_, due) = self.accepted.iter().rfind(|(time, _)| *time == 0 || Some(*time) < latest).unwrap();
+
+        // Without a watermark, only the initial entry with no points is due.
+        let is_due = |time: i64| time == 0 || latest.is_some_and(|watermark| time < watermark);
+        let (_, due) = self.accepted.iter().rfind(|(time, _)| is_due(*time)).unwrap();
         let is_missing = |number: &usize| {
             let point = self.points.point(*number);
             self.sinks.iter().all(|sink| sink.ledger().times(&point.name, point.timestamp) == 0)
@@ -92,10 +96,13 @@ impl<'a> Site<'a> {
 
 #[test]
 fn the_time_holds_through_rabbitmq_and_two_consumers() {
-    let (scratch, broker, sinks) =
-        (Scratch::new("complete"), Broker::shared(Kind::RabbitMq), [Sink::alone()]);
-    let (link, fixture, ports) =
-        (Proxy::before(broker.address()), NodeFixture::new("site"), [Port::free(), Port::free()]);
+    let scratch = Scratch::new("complete");
+    let broker = Broker::shared(Kind::RabbitMq);
+    let sinks = [Sink::alone()];
+    let link = Proxy::before(broker.address());
+    let fixture = NodeFixture::new("site");
+    let ports = [Port::free(), Port::free()];
+
     let consumer = |(name, port): (&str, &Port)| {
         format!(
             "  {name}: {{ from: eu, graphite: ['{}'], listen: {{ http: '{}' }} }}\n",
@@ -108,16 +115,17 @@ fn the_time_holds_through_rabbitmq_and_two_consumers() {
         fresh_queue("complete"),
         topology_entry("eu", link.address(), &passcode_file(&scratch)),
         fixture.entry(&scratch, &["forward: { to: eu }"]),
-        String::from_iter(["c1", "c2"].into_iter().zip(&ports).map(consumer)),
+        ["c1", "c2"].into_iter().zip(&ports).map(consumer).collect::<String>(),
     );
     let topology = scratch.write("topology.yaml", &text);
+
     let start = |name, port: &Port| Packetboat::consumer(name, &topology, port.address(), &scratch);
     let mut nodes = [start("c1", &ports[0]), start("c2", &ports[1]), fixture.start(&topology, &scratch)];
     let mut site = Site::new(fixture.graphite(), &topology, &sinks);
     site.catches_up();
 
     let mut rng = fastrand::Rng::with_seed(38);
-    let mut faults = Vec::from_iter((0..short_or_full(7, 70)).map(|number| number % 7));
+    let mut faults: Vec<_> = (0..short_or_full(7, 70)).map(|number| number % 7).collect();
     rng.shuffle(&mut faults);
     for fault in faults {
         site.runs_for(rng.i64(1..4));
@@ -128,12 +136,14 @@ fn the_time_holds_through_rabbitmq_and_two_consumers() {
             // Both consumers have messages without an ACK, and one of them dies with its share.
             _ => sinks[0].proxy().hold(),
         }
+
         if fault != 2 {
             site.runs_for(rng.i64(3..15));
         }
         if fault == 6 {
             nodes[rng.usize(..2)].kill();
         }
+
         link.restore();
         sinks[0].proxy().restore();
         for node in &mut nodes {
@@ -147,21 +157,26 @@ fn the_time_holds_through_rabbitmq_and_two_consumers() {
 
     let gauge = nodes[0].metrics().sum("packetboat_complete_writers");
     assert_eq!((gauge, nodes[0].status()["losses"].as_array().map(Vec::len)), (Some(2.0), Some(0)));
-    let figure = format!("carbon.packetboat.c1.complete_until.127_0_0_1_{}.site", sinks[0].address().port());
-    until(LIMIT, "the figure in Graphite", || when(sinks[0].ledger().has_metric(&figure), &figure));
+
+    let metric_name =
+        format!("carbon.packetboat.c1.complete_until.127_0_0_1_{}.site", sinks[0].address().port());
+    until(LIMIT, "the figure in Graphite", || when(sinks[0].ledger().has_metric(&metric_name), &metric_name));
+
     until(LIMIT, "an audit that proves the way through the broker", || {
         let audit = String::from_utf8(command(&["audit", "-t", topology.to_str().unwrap()]).stdout).unwrap();
         let line = audit.lines().find_map(|line| line.strip_prefix("site -> eu: ")).unwrap_or_default();
         let counts = line.strip_suffix(" accepted").and_then(|line| line.split_once(" batches confirmed: "));
-        when(counts.is_some_and(|(confirmed, taken)| confirmed == taken), audit.clone())
+        when(counts.is_some_and(|(confirmed, accepted)| confirmed == accepted), audit.clone())
     });
 }
 
 /// `site` is in a DMZ. `edge` collects from it and has two hubs, which write to one ring.
 #[test]
 fn the_time_holds_through_a_dmz_a_failover_and_a_ring() {
-    let (scratch, sinks) = (Scratch::new("complete-ring"), [Sink::alone(), Sink::alone()]);
+    let scratch = Scratch::new("complete-ring");
+    let sinks = [Sink::alone(), Sink::alone()];
     let fixtures = ["site", "edge", "first", "second"].map(NodeFixture::new);
+
     let ring = format!(
         "forward: {{ name: g, graphite: {{ ring: ['{}:a', '{}:b'] }} }}",
         sinks[0].address(),
@@ -172,42 +187,49 @@ fn the_time_holds_through_a_dmz_a_failover_and_a_ring() {
     let entries = fixtures.iter().zip(keys).map(|(fixture, keys)| fixture.entry(&scratch, keys));
     let topology = scratch.write(
         "topology.yaml",
-        &format!("mesh: test\nself_metrics: off\nagents:\n{}", String::from_iter(entries)),
+        &format!("mesh: test\nself_metrics: off\nagents:\n{}", entries.collect::<String>()),
     );
-    let mut nodes = Vec::from_iter(fixtures.iter().rev().map(|fixture| fixture.start(&topology, &scratch)));
+
+    let mut nodes: Vec<_> = fixtures.iter().rev().map(|fixture| fixture.start(&topology, &scratch)).collect();
     let mut site = Site::new(fixtures[0].graphite(), &topology, &sinks);
     site.catches_up();
 
     // The first hub dies with a backlog for one shard. The second hub takes over with no backlog.
     sinks[1].proxy().refuse();
     site.runs_for(2);
-    let died = now_ms();
+    let hub_killed_ms = now_ms();
     nodes[1].kill();
     sinks[1].proxy().restore();
+
     until(LIMIT, "the second hub to be complete", || {
         site.send();
-        assert!(site.complete_until() < Some(died));
+        assert!(site.complete_until() < Some(hub_killed_ms));
         let times = nodes[0].status()["complete"].clone();
-        let is_later = |it: &Value| it["origin"] == "site" && it["until_ms"].as_i64() > Some(died);
+        let is_later = |watermark: &Value| {
+            watermark["origin"] == "site" && watermark["until_ms"].as_i64() > Some(hub_killed_ms)
+        };
         when(times.as_array().unwrap().iter().any(is_later), times)
     });
+
     nodes[1].restart();
     nodes[1].ready();
     site.catches_up();
 
     // The site goes down. Its watermark stops, even across a hub restart, while the watermark of `edge` advances.
     nodes[3].kill();
-    let cut = now_ms();
+    let site_killed_ms = now_ms();
     assert!(nodes[0].terminate(LIMIT).success());
     nodes[0].restart();
     nodes[0].ready();
-    let hole = until(LIMIT, "a hole", || {
-        assert!(site.complete_until() < Some(cut));
-        let holes = nodes[0].status()["holes"].clone();
-        holes.get(0).cloned().ok_or(holes)
+
+    let gap = until(LIMIT, "a hole", || {
+        assert!(site.complete_until() < Some(site_killed_ms));
+        let gaps = nodes[0].status()["holes"].clone();
+        gaps.get(0).cloned().ok_or(gaps)
     });
-    assert!(hole["origin"] == "site" && hole["first_ms"].as_i64() > Some(died), "{hole}");
+    assert!(gap["origin"] == "site" && gap["first_ms"].as_i64() > Some(hub_killed_ms), "{gap}");
     assert_eq!(nodes[0].status()["holes"].as_array().map(Vec::len), Some(1));
+
     nodes[3].restart();
     until(LIMIT, "the filled hole", || {
         let outages = command(&["outages", "--url", &fixtures[3].http().to_string()]);
@@ -221,16 +243,20 @@ fn the_time_holds_through_a_dmz_a_failover_and_a_ring() {
 
 #[test]
 fn the_marks_of_a_site_count_once_its_hub_has_reloaded() {
-    let (scratch, sinks) = (Scratch::new("complete-late-hub"), [Sink::alone()]);
+    let scratch = Scratch::new("complete-late-hub");
+    let sinks = [Sink::alone()];
     let [site, hub] = ["site", "hub"].map(NodeFixture::new);
     let forward = format!("forward: {{ name: g, to: 'graphite://{}' }}", sinks[0].address());
-    let alone = format!("mesh: test\nself_metrics: off\nagents:\n{}", hub.entry(&scratch, &[&forward]));
-    let mut hub = hub.start(&scratch.write("topology.yaml", &alone), &scratch);
-    let topology = scratch.write("topology.yaml", &(alone + &site.entry(&scratch, &["forward: hub"])));
+    let initial_text =
+        format!("mesh: test\nself_metrics: off\nagents:\n{}", hub.entry(&scratch, &[&forward]));
+    let mut hub = hub.start(&scratch.write("topology.yaml", &initial_text), &scratch);
+
+    let topology = scratch.write("topology.yaml", &(initial_text + &site.entry(&scratch, &["forward: hub"])));
     let agent = site.start(&topology, &scratch);
     let mut site = Site::new(site.graphite(), &topology, &sinks);
     site.send();
     drained(&agent, "hub");
+
     hub.signal(Signal::HUP);
     site.catches_up();
 }

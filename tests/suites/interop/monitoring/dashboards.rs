@@ -34,8 +34,8 @@ impl Dashboard {
 
     /// All panels, including those in collapsed rows.
     pub(crate) fn panels(&self) -> Vec<Panel<'_>> {
-        let top = self.json["panels"].as_array().unwrap();
-        let all = top.iter().flat_map(|panel| std::iter::once(panel).chain(inside(panel)));
+        let top_level = self.json["panels"].as_array().unwrap();
+        let all = top_level.iter().flat_map(|panel| std::iter::once(panel).chain(inside(panel)));
         all.filter(|panel| panel["type"] != "row").map(|json| Panel { json }).collect()
     }
 
@@ -53,8 +53,11 @@ impl Dashboard {
 }
 
 /// The panels of a row.
-fn inside(row: &Value) -> impl Iterator<Item = &Value> {
-    row["panels"].as_array().into_iter().flatten()
+fn inside(row: &Value) -> &[Value] {
+    match row["panels"].as_array() {
+        Some(panels) => panels,
+        None => &[],
+    }
 }
 
 impl Panel<'_> {
@@ -66,10 +69,10 @@ impl Panel<'_> {
 
     fn check(&self) {
         let panel = self.json;
-        let has = |text: &Value| text.as_str().is_some_and(|text| !text.is_empty());
+        let has_text = |text: &Value| text.as_str().is_some_and(|text| !text.is_empty());
         assert!(KINDS.iter().any(|kind| panel["type"] == *kind), "{panel}");
-        assert!(has(&panel["title"]) && has(&panel["description"]), "{panel}");
-        assert!(has(&panel["fieldConfig"]["defaults"]["unit"]), "{panel}");
+        assert!(has_text(&panel["title"]) && has_text(&panel["description"]), "{panel}");
+        assert!(has_text(&panel["fieldConfig"]["defaults"]["unit"]), "{panel}");
         assert_eq!(panel["datasource"]["uid"], "${datasource}", "{panel}");
     }
 }
@@ -81,12 +84,14 @@ fn check_query(query: &str) {
         query.matches(CHOSEN).count(),
         "not chosen by job and instance: {query}"
     );
+
     for function in ["rate(", "increase("] {
-        for called in query.split(function).skip(1) {
-            let window = called.split(['[', ']']).nth(1);
+        for arguments in query.split(function).skip(1) {
+            let window = arguments.split(['[', ']']).nth(1);
             assert!(matches!(window, Some("$__rate_interval" | "$__range")), "{query}");
         }
     }
+
     let counters = query.matches("_total{").count();
     let rates = query.matches("rate(").count() + query.matches("increase(").count();
     assert!(counters <= rates, "a counter without a rate: {query}");
@@ -99,14 +104,20 @@ fn the_dashboards_follow_the_rules_of_grafanas_linter() {
         let json = &dashboard.json;
         assert_eq!((&json["editable"], &json["graphTooltip"]), (&false.into(), &1.into()), "{name}");
         assert!((39..=41).contains(&json["schemaVersion"].as_i64().unwrap()), "{name}");
+
         let panels = dashboard.panels();
         let ids: BTreeSet<i64> = panels.iter().map(|panel| panel.json["id"].as_i64().unwrap()).collect();
         assert_eq!(ids.len(), panels.len(), "two panels of {name} have the same id");
+
         for panel in panels {
             panel.check();
             let queries = panel.queries(key);
             assert!(!queries.is_empty(), "{}", panel.json);
-            queries.iter().filter(|_| key == "expr").for_each(|query| check_query(query));
+            if key == "expr" {
+                for query in &queries {
+                    check_query(query);
+                }
+            }
         }
     }
 }
@@ -116,6 +127,7 @@ fn grafana_knows_every_key_of_the_dashboards() {
     let files = ["mesh", "node", "graphite"].map(|name| Dashboard::read(name).file);
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/fixtures/grafana/round_trip.py");
     let output = Command::new(python()).arg(script).args(files).output().unwrap();
+
     let unknown = String::from_utf8_lossy(&output.stdout);
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     assert_eq!(unknown, "");

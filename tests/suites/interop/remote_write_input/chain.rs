@@ -50,30 +50,44 @@ pub(super) struct Chain {
 
 impl Chain {
     pub(super) fn start(middle: Middle, database: &str) -> Self {
-        Self::of_versions([&packetboat::binary(); 2].map(|it| &**it), middle, database, "")
+        let binary = packetboat::binary();
+        Self::of_versions([&binary, &binary], middle, database, "")
     }
 
     /// The sites run `binaries[0]`, and the last node runs `binaries[1]`. `keys` contains extra keys for the sites'
     /// links.
     pub(super) fn of_versions(binaries: [&Path; 2], middle: Middle, database: &str, keys: &str) -> Self {
-        let (scratch, hub) = (Scratch::new("road"), NodeFixture::new("hub"));
+        let scratch = Scratch::new("road");
+        let hub = NodeFixture::new("hub");
         let sites = ["east", "west"].map(|name| (name, NodeFixture::new(name), Port::free()));
         let to = format!("\"prometheus+http://{database}\"");
-        let broker = (middle != Middle::Hub).then(|| Broker::shared(broker::Kind::RabbitMq));
+        let broker = match middle {
+            Middle::Hub => None,
+            Middle::Broker(_) => Some(Broker::shared(broker::Kind::RabbitMq)),
+        };
         let address = broker.as_ref().map_or(hub.stomp(), |broker| broker.address());
-        let (more, rest) = match middle {
+
+        let (link_keys, middle_entries) = match middle {
             Middle::Hub => ("", hub.entry(&scratch, &[&format!("forward: {{ name: db, to: {to} }}")])),
-            Middle::Broker(more) => {
+            Middle::Broker(link_keys) => {
                 let entry = broker::topology_entry("hub", address, &broker::passcode_file(&scratch));
                 let consumer =
                     format!("  db: {{ from: hub, to: {to}, listen: {{ http: \"{}\" }} }}", hub.http());
-                (more, format!("queue: {}\nbrokers:\n{entry}consumers:\n{consumer}\n", fresh_queue("road")))
+                (
+                    link_keys,
+                    format!("queue: {}\nbrokers:\n{entry}consumers:\n{consumer}\n", fresh_queue("road")),
+                )
             }
         };
-        let forward = format!("forward: {{ to: hub{more}{keys} }}");
+
+        let forward = format!("forward: {{ to: hub{link_keys}{keys} }}");
         let entries = sites.iter().map(|(_, fixture, port)| entry(fixture, port, &scratch, &[&forward]));
-        let text = format!("mesh: test\nself_metrics: off\nagents:\n{}{rest}", entries.collect::<String>());
+        let text = format!(
+            "mesh: test\nself_metrics: off\nagents:\n{}{middle_entries}",
+            entries.collect::<String>()
+        );
         let topology = scratch.write("topology.yaml", &text);
+
         let dir = scratch.path().join("hub").display().to_string();
         let arguments = if broker.is_some() {
             vec!["consumer", "db", "--dead-letters", &dir]
@@ -83,17 +97,25 @@ impl Chain {
         let mut last =
             Packetboat::start_binary(binaries[1], &arguments, &topology, hub.http(), &scratch, &[]);
         last.answers();
+
         let sites = sites.map(|(name, fixture, port)| {
-            let way = Proxy::before(address);
-            let own = scratch.write(
+            let proxy = Proxy::before(address);
+            let site_topology = scratch.write(
                 &format!("{name}.yaml"),
-                &text.replace(&address.to_string(), &way.address().to_string()),
+                &text.replace(&address.to_string(), &proxy.address().to_string()),
             );
-            let mut agent =
-                Packetboat::start_binary(binaries[0], &["agent", name], &own, fixture.http(), &scratch, &[]);
+            let mut agent = Packetboat::start_binary(
+                binaries[0],
+                &["agent", name],
+                &site_topology,
+                fixture.http(),
+                &scratch,
+                &[],
+            );
             agent.ready();
-            Site { agent, port, way, _fixture: fixture }
+            Site { agent, port, way: proxy, _fixture: fixture }
         });
+
         Self { sites, last, topology, _hub: hub, _broker: broker, scratch }
     }
 
@@ -103,10 +125,8 @@ impl Chain {
         headers: &[(&str, &str)],
         series: impl IntoIterator<Item = Series>,
     ) {
-        assert_eq!(
-            post(self.sites[site].port.address(), "/api/v1/write", headers, &body(series)).status(),
-            204
-        );
+        let response = post(self.sites[site].port.address(), "/api/v1/write", headers, &body(series));
+        assert_eq!(response.status(), 204);
     }
 
     pub(super) fn command(&self, words: &[&str]) -> (bool, String) {
@@ -131,8 +151,8 @@ pub(super) fn count(database: &Database, name: &str) -> usize {
 
 pub(super) fn has(database: &Database, name: &str, samples: usize) {
     until(LIMIT, name, || {
-        let found = count(database, name);
-        when(found == samples, found)
+        let actual = count(database, name);
+        when(actual == samples, actual)
     });
 }
 
@@ -140,18 +160,20 @@ pub(super) fn has(database: &Database, name: &str, samples: usize) {
 fn everything(database: SocketAddr) -> (Vec<Value>, Vec<Value>) {
     let request =
         ureq::get(format!("http://{database}/api/v1/query_exemplars")).query("query", "{site!=\"\"}");
-    let mut answer: Value =
+    let mut response: Value =
         serde_json::from_str(&request.call().unwrap().body_mut().read_to_string().unwrap()).unwrap();
-    let exemplars = serde_json::from_value(answer["data"].take()).unwrap();
+    let exemplars = serde_json::from_value(response["data"].take()).unwrap();
+
     let mut series = query(database, "{site!=\"\"}[1h]", now_seconds() * 1000 + 600_000);
-    series.sort_by_key(|it| it["metric"].to_string());
+    series.sort_by_key(|series| series["metric"].to_string());
     (series, exemplars)
 }
 
 /// The Prometheus of each site also writes straight into a second database. One writes version 1.0, and one 2.0.
 fn equals_direct_writing(middle: Middle) {
-    let (central, direct) = (central(), central());
+    let [central, direct] = std::array::from_fn(|_| central());
     let chain = Chain::start(middle, &central.address().to_string());
+
     let versions = [("east", "prometheus.WriteRequest"), ("west", "io.prometheus.write.v2.Request")];
     let senders = [0, 1].map(|site| {
         let (name, message) = versions[site];
@@ -164,43 +186,56 @@ fn equals_direct_writing(middle: Middle) {
         let writes = [chain.sites[site].port.address(), direct.address()].map(write).join(", ");
         Database::start_with(Kind::Prometheus3, &format!("global: {{ external_labels: {{ site: {name} }} }}\nremote_write: [{writes}]"))
     });
+
     // A Prometheus sends only samples from after its start.
-    let (first_ms, mut rounds) = (now_seconds() * 1000 + 2000, 0_u32);
-    let mut scrape = |watched: &[&Database]| {
+    let first_ms = now_seconds() * 1000 + 2000;
+    let mut rounds = 0_u32;
+    let mut scrape = |databases: &[&Database]| {
         let time_ms = first_ms + i64::from(rounds) * 1000;
         for sender in &senders {
-            let floats =
-                (0..50).map(|it| series("load", &[("cpu", &it.to_string())], time_ms, &[f64::from(rounds)]));
-            let all = body(floats.chain([Series::histogram("latency", time_ms, rounds.into())]));
-            assert_eq!(post(sender.address(), "/api/v1/write", &[], &all).status(), 204);
+            let floats = (0..50)
+                .map(|cpu| series("load", &[("cpu", &cpu.to_string())], time_ms, &[f64::from(rounds)]));
+            let request = body(floats.chain([Series::histogram("latency", time_ms, rounds.into())]));
+            assert_eq!(post(sender.address(), "/api/v1/write", &[], &request).status(), 204);
         }
         rounds += 1;
-        for database in watched {
+
+        for database in databases {
             until(LIMIT, "the latest scrape of west", || {
-                let found =
+                let results =
                     query(database.address(), &format!("load{{site=\"west\"}} == {}", rounds - 1), time_ms);
-                when(found.len() == 50, found.len())
+                when(results.len() == 50, results.len())
             });
         }
     };
+
     for outage in short_or_full(vec![8], vec![8, 120]) {
         chain.sites[0].way.cut();
-        (0..outage).for_each(|_| scrape(&[&direct, &central]));
+        for _ in 0..outage {
+            scrape(&[&direct, &central]);
+        }
         assert!(chain.sites[0].agent.backlog("hub") > 0);
         chain.sites[0].way.restore();
-        (0..3).for_each(|_| scrape(&[&direct, &central]));
+        for _ in 0..3 {
+            scrape(&[&direct, &central]);
+        }
     }
+
     // A site drops the exemplar that comes with the first histogram.
     let expected = until(LIMIT, "every scrape in the second database", || {
         let (series, exemplars) = everything(direct.address());
-        let lengths = |all: &[Value], key: &str| {
-            all.iter().filter_map(|it| it[key].as_array()).map(Vec::len).sum::<usize>()
+        let lengths = |results: &[Value], key: &str| {
+            results.iter().filter_map(|result| result[key].as_array()).map(Vec::len).sum::<usize>()
         };
-        let found =
+        let counts =
             [lengths(&series, "values"), lengths(&series, "histograms"), lengths(&exemplars, "exemplars")];
-        when(found == [100 * rounds, 2 * rounds, 2 * rounds - 2].map(|it| it as usize), format!("{found:?}"))
-            .map(|()| (series, exemplars))
+        when(
+            counts == [100 * rounds, 2 * rounds, 2 * rounds - 2].map(|count| count as usize),
+            format!("{counts:?}"),
+        )
+        .map(|()| (series, exemplars))
     });
+
     until(LIMIT, "the same answers", || when(everything(central.address()) == expected, chain.last.status()));
     assert_eq!(chain.last.status()["spool"]["links"][0]["aside"]["lines"], 0);
 }
@@ -222,26 +257,32 @@ fn an_outage_changes_nothing_through_rabbitmq() {
 fn the_backlog_of_three_hours_waits_for_the_window_and_then_arrives_by_itself() {
     for middle in [Middle::Hub, Middle::Broker("")] {
         let mut central = central();
-        let (chain, now_ms) = (Chain::start(middle, &central.address().to_string()), now_seconds() * 1000);
-        let scrape =
-            |name, time_ms| (0..100).map(move |it| series(name, &[("n", &it.to_string())], time_ms, &[1.0]));
+        let chain = Chain::start(middle, &central.address().to_string());
+        let now_ms = now_seconds() * 1000;
+
+        let scrape = |name, time_ms| {
+            (0..100).map(move |number| series(name, &[("n", &number.to_string())], time_ms, &[1.0]))
+        };
         chain.write(1, &[], scrape("west", now_ms));
         has(&central, "west", 100);
+
         for minutes in (0..18).rev().map(|tens| 10 * tens) {
             chain.write(
                 0,
                 &[],
-                (0..10).rev().flat_map(|more| scrape("east", now_ms - (minutes + more) * 60_000)),
+                (0..10).rev().flat_map(|offset| scrape("east", now_ms - (minutes + offset) * 60_000)),
             );
         }
         chain.write(1, &[], scrape("west", now_ms + 1000));
         has(&central, "west", 200);
+
         let status = until(LIMIT, "every sample in the database or set aside", || {
             let status = chain.last.status();
             let aside = status["spool"]["links"][0]["refused"][0]["lines"].as_u64().unwrap_or(0);
             when(aside + count(&central, "east") as u64 == 18_000, status.to_string()).map(|()| status)
         });
         assert!(count(&central, "east") >= 5000, "the database takes about the last hour");
+
         let problems = status["problems"].to_string();
         assert!(
             problems.contains("metrics from east for") && problems.contains("`out_of_order_time_window` of"),
@@ -249,22 +290,24 @@ fn the_backlog_of_three_hours_waits_for_the_window_and_then_arrives_by_itself() 
         );
         let (_, outages) = chain.command(&["outages"]);
         assert!(outages.lines().any(|line| line.contains("east") && line.contains("too_old")), "{outages}");
+
         if middle == Middle::Hub {
             until(LIMIT, "only the samples in the database to count as delivered", || {
                 let delivered = chain.last.status()["spool"]["links"][0]["delivered"]["lines"].clone();
                 when(delivered == count(&central, "east") + 200, delivered)
             });
-            let (is_drained, said) = chain.command(&["drain"]);
-            assert!(!is_drained && said.contains("keep the host running"), "{said}");
+            let (is_drained, report) = chain.command(&["drain"]);
+            assert!(!is_drained && report.contains("keep the host running"), "{report}");
         }
 
         central.reload("storage: { tsdb: { out_of_order_time_window: 5h } }");
         has(&central, "east", 18_000);
+
         let check = ["topology", "check", "--node", if middle == Middle::Hub { "hub" } else { "db" }];
-        let checked = command(&[&check[..], &[&chain.topology.display().to_string()]].concat());
-        let said = String::from_utf8([checked.stdout, checked.stderr].concat()).unwrap();
-        assert!(said.contains("it can backfill an outage of 5h"), "{said}");
-        assert_eq!(said.contains("`encoding: remote_write`"), middle != Middle::Hub, "{said}");
+        let output = command(&[&check[..], &[&chain.topology.display().to_string()]].concat());
+        let report = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
+        assert!(report.contains("it can backfill an outage of 5h"), "{report}");
+        assert_eq!(report.contains("`encoding: remote_write`"), middle != Middle::Hub, "{report}");
     }
 }
 
@@ -273,9 +316,12 @@ fn the_backlog_of_three_hours_waits_for_the_window_and_then_arrives_by_itself() 
 fn one_sample_beyond_the_window_holds_up_no_other() {
     let mut central = central();
     central.reload("storage: { tsdb: { out_of_order_time_window: 30m } }");
-    let (chain, now_ms) = (Chain::start(Middle::Hub, &central.address().to_string()), now_seconds() * 1000);
+    let chain = Chain::start(Middle::Hub, &central.address().to_string());
+    let now_ms = now_seconds() * 1000;
+
     chain.write(0, &[], [series("late", &[], now_ms, &[1.0])]);
     has(&central, "late", 1);
+
     chain.write(
         0,
         &[],
@@ -283,9 +329,10 @@ fn one_sample_beyond_the_window_holds_up_no_other() {
     );
     chain.write(1, &[], [series("good", &[("site", "west")], now_ms, &[1.0])]);
     has(&central, "good", 10);
+
     until(LIMIT, "the late sample to be set aside", || {
-        let refused = chain.last.status()["spool"]["links"][0]["refused"].clone();
-        when(refused[0]["lines"] == 1 && refused[0]["first_ms"] == now_ms - 35 * 60_000, refused)
+        let rejections = chain.last.status()["spool"]["links"][0]["refused"].clone();
+        when(rejections[0]["lines"] == 1 && rejections[0]["first_ms"] == now_ms - 35 * 60_000, rejections)
     });
 }
 
@@ -294,10 +341,11 @@ fn one_sample_beyond_the_window_holds_up_no_other() {
 fn tenants_and_the_replicas_of_a_pair_stay_apart() {
     for middle in [Middle::Hub, Middle::Broker("")] {
         let mimir = Mimir::start(usize::MAX);
-        let way = Proxy::before(mimir.address());
-        way.cut();
-        let (chain, now_ms) =
-            (Chain::start(middle, &format!("{}/api/v1/push", way.address())), now_seconds() * 1000);
+        let proxy = Proxy::before(mimir.address());
+        proxy.cut();
+        let chain = Chain::start(middle, &format!("{}/api/v1/push", proxy.address()));
+        let now_ms = now_seconds() * 1000;
+
         for second in 0..5 {
             for (tenant, replica) in [("red", "a"), ("red", "b"), ("blue", "a")] {
                 let labels = [("__replica__", replica), ("cluster", "c")];
@@ -309,15 +357,22 @@ fn tenants_and_the_replicas_of_a_pair_stay_apart() {
             }
         }
         drained(&chain.sites[0].agent, "hub");
-        way.restore();
+
+        proxy.restore();
         until(LIMIT, "a receipt for each sample", || {
             let confirmed = chain.last.status()["links"][0]["confirmed_lines"].clone();
             when(confirmed == 15, confirmed)
         });
-        let found = Vec::from_iter(
-            mimir.samples().into_iter().map(|(name, it)| (name.replace("=b;", "=a;"), it.len())),
+
+        let sample_counts: Vec<_> = mimir
+            .samples()
+            .into_iter()
+            .map(|(name, samples)| (name.replace("=b;", "=a;"), samples.len()))
+            .collect();
+        assert_eq!(
+            sample_counts,
+            ["blue", "red"].map(|tenant| (format!("{tenant}/up;__replica__=a;cluster=c"), 5))
         );
-        assert_eq!(found, ["blue", "red"].map(|tenant| (format!("{tenant}/up;__replica__=a;cluster=c"), 5)));
     }
 }
 
@@ -325,20 +380,23 @@ fn tenants_and_the_replicas_of_a_pair_stay_apart() {
 #[test]
 #[cfg_attr(any(without = "released", without = "testing"), ignore)]
 fn a_node_of_the_last_release_gets_and_gives_every_float() {
-    let (old, today) = (programs::released("4ca7728"), packetboat::binary());
+    let old = programs::released("4ca7728");
+    let today = packetboat::binary();
     for (binaries, middle) in [[&*old, &today], [&today, &old]]
         .into_iter()
-        .flat_map(|it| [(it, Middle::Hub), (it, Middle::Broker(""))])
+        .flat_map(|binaries| [(binaries, Middle::Hub), (binaries, Middle::Broker(""))])
     {
         let central = central();
         let chain =
             Chain::of_versions(binaries, middle, &central.address().to_string(), ", fresh_first: false");
+
         let now_ms = now_seconds() * 1000;
         if binaries[0] == today {
             chain.write(0, &[], [Series::histogram("latency", now_ms, 1)]);
         }
         chain.write(0, &[], [series("a b", &[("name", "c d")], now_ms - 5000, &[f64::INFINITY; 3])]);
         has(&central, "a b;name=c d", 3);
+
         if binaries[0] == today {
             until(LIMIT, "the status to name the histogram", || {
                 let problems = chain.sites[0].agent.status()["problems"].to_string();

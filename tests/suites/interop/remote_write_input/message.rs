@@ -120,13 +120,16 @@ impl Answer {
     /// The numbers of samples, histograms and exemplars that the agent reports as written.
     pub(crate) fn written(&self) -> [&str; 3] {
         ["Samples", "Histograms", "Exemplars"]
-            .map(|it| self.header(&format!("X-Prometheus-Remote-Write-{it}-Written")))
+            .map(|kind| self.header(&format!("X-Prometheus-Remote-Write-{kind}-Written")))
     }
 }
 
 pub(crate) fn post(to: SocketAddr, path: &str, headers: &[(&str, &str)], body: &[u8]) -> Answer {
-    let request = ureq::post(format!("http://{to}{path}"));
-    let request = headers.iter().fold(request, |request, (name, value)| request.header(*name, *value));
+    let mut request = ureq::post(format!("http://{to}{path}"));
+    for &(name, value) in headers {
+        request = request.header(name, value);
+    }
+
     let request = request.config().http_status_as_error(false).timeout_global(Some(LIMIT)).build();
     Answer(request.send(body).unwrap().map(|mut body| body.read_to_string().unwrap()))
 }

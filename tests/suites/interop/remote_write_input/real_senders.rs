@@ -34,13 +34,16 @@ struct Exporter {
 
 impl Exporter {
     fn start() -> Self {
-        let (port, scrapes) = (Port::free(), Arc::<AtomicUsize>::default());
-        let (listener, counted) = (port.listen(), Arc::clone(&scrapes));
+        let port = Port::free();
+        let scrapes = Arc::<AtomicUsize>::default();
+        let listener = port.listen();
+        let counter = Arc::clone(&scrapes);
         listener.set_nonblocking(false).unwrap();
+
         std::thread::spawn(move || {
             for mut stream in listener.incoming().flatten() {
                 BufReader::new(&stream).lines().map_while(Result::ok).find(String::is_empty);
-                let page = page(counted.fetch_add(1, Ordering::Relaxed));
+                let page = page(counter.fetch_add(1, Ordering::Relaxed));
                 let head = "HTTP/1.1 200 OK\r\nContent-Type: text/plain; version=0.0.4\r\nConnection: close";
                 drop(write!(stream, "{head}\r\nContent-Length: {}\r\n\r\n{page}", page.len()));
             }
@@ -81,12 +84,15 @@ impl Site {
         metric: &str,
         until_ms: i64,
     ) -> BTreeMap<String, BTreeMap<i64, f64>> {
-        let found = query(database, &format!("{metric}{{job=\"{}\"}}[1h]", self.job), until_ms);
-        let mut found: BTreeMap<_, _> =
-            found.iter().map(|series| (labels(series), samples(&series["values"]))).collect();
+        let results = query(database, &format!("{metric}{{job=\"{}\"}}[1h]", self.job), until_ms);
+        let mut results: BTreeMap<_, _> =
+            results.iter().map(|series| (labels(series), samples(&series["values"]))).collect();
+
         // VictoriaMetrics shows stale markers as NaN here.
-        found.values_mut().for_each(|samples| samples.retain(|_, value| !value.is_nan()));
-        found
+        for samples in results.values_mut() {
+            samples.retain(|_, value| !value.is_nan());
+        }
+        results
     }
 
     /// The times of the scrapes so far.
@@ -103,35 +109,41 @@ impl Site {
     /// Waits until `database` returns the same results as the original for the scrapes at `times`. Returns the numbers
     /// of samples and stale markers.
     fn compare(&self, database: &Database, times: &[i64]) -> (usize, usize) {
-        let (last_ms, what) = (*times.last().unwrap(), format!("{} in {}", self.job, database.kind()));
+        let last_ms = *times.last().unwrap();
+        let what = format!("{} in {}", self.job, database.kind());
         // VictoriaMetrics keeps about 12 digits.
         let is_exact = matches!(database.kind(), Kind::Prometheus | Kind::Prometheus3);
-        let error_max = if is_exact { 0.0 } else { 1e-11 };
+        let max_error = if is_exact { 0.0 } else { 1e-11 };
+
         let expected = self.samples(self.original, "", last_ms);
         until(LIMIT, &format!("the samples of {what}"), || {
-            let found = self.samples(database.address(), "", last_ms);
+            let actual = self.samples(database.address(), "", last_ms);
             let differs = |(labels, samples): &(&String, &BTreeMap<i64, f64>)| {
-                let is_near = |(a, b): (&f64, &f64)| (a - b).abs() <= a.abs() * error_max;
-                found.get(*labels).is_none_or(|found| {
-                    !found.keys().eq(samples.keys()) || !samples.values().zip(found.values()).all(is_near)
+                let is_near = |(a, b): (&f64, &f64)| (a - b).abs() <= a.abs() * max_error;
+                actual.get(*labels).is_none_or(|actual| {
+                    !actual.keys().eq(samples.keys()) || !samples.values().zip(actual.values()).all(is_near)
                 })
             };
-            let other = expected.iter().find(differs).map(|(labels, it)| (labels, it, found.get(labels)));
+            let mismatch =
+                expected.iter().find(differs).map(|(labels, samples)| (labels, samples, actual.get(labels)));
             when(
-                other.is_none() && found.len() == expected.len(),
-                format!("{} series, {other:?}", found.len()),
+                mismatch.is_none() && actual.len() == expected.len(),
+                format!("{} series, {mismatch:?}", actual.len()),
             )
         });
-        let (mut before, mut markers) = (BTreeSet::new(), 0);
+
+        let mut before = BTreeSet::new();
+        let mut markers = 0;
         for time_ms in times {
             let present = self.present(self.original, time_ms + 1);
             until(LIMIT, &format!("the stale markers of {what}"), || {
-                let found = self.present(database.address(), time_ms + 1);
-                when(found == present, format!("{} series in place of {}", found.len(), present.len()))
+                let actual = self.present(database.address(), time_ms + 1);
+                when(actual == present, format!("{} series in place of {}", actual.len(), present.len()))
             });
             markers += before.difference(&present).count();
             before = present;
         }
+
         (expected.values().map(BTreeMap::len).sum(), markers)
     }
 }
@@ -157,55 +169,68 @@ fn scrape(sites: &[Site], more: usize) {
 #[test]
 #[cfg_attr(without = "testing", ignore)]
 fn every_sample_and_stale_marker_passes_two_agents_and_a_cut() {
-    let (every_seconds, scrapes_in_cut) = short_or_full((1, 5), (5, 121));
-    let (scratch, port) = (Scratch::new("remote-write-in"), Port::free());
-    let (edge, hub) = (NodeFixture::new("edge"), NodeFixture::new("hub"));
+    let (interval_seconds, scrapes_in_cut) = short_or_full((1, 5), (5, 121));
+    let scratch = Scratch::new("remote-write-in");
+    let port = Port::free();
+    let edge = NodeFixture::new("edge");
+    let hub = NodeFixture::new("hub");
     let databases: Vec<Database> = Kind::all().into_iter().map(Database::start).collect();
-    let link =
-        |it: &Database| format!("{{ name: {}, to: \"prometheus+http://{}\" }}", it.kind(), it.address());
+
+    let link = |database: &Database| {
+        format!("{{ name: {}, to: \"prometheus+http://{}\" }}", database.kind(), database.address())
+    };
     let links = format!("forward: [{}]", databases.iter().map(link).collect::<Vec<_>>().join(", "));
     let text = format!(
         "mesh: test\nself_metrics: off\nagents:\n{}{}",
         entry(&edge, &port, &scratch, &["forward: { to: hub }"]),
         hub.entry(&scratch, &[&links])
     );
-    // The edge reaches the hub through the proxy.
-    let way = Proxy::before(hub.stomp());
-    let of_edge = text.replace(&hub.stomp().to_string(), &way.address().to_string());
-    let _hub = hub.start(&scratch.write("hub.yaml", &text), &scratch);
-    let mut edge = edge.start(&scratch.write("edge.yaml", &of_edge), &scratch);
 
-    let (beside, mut sites) = (Database::start(Kind::Prometheus), Vec::new());
+    // The edge reaches the hub through the proxy.
+    let proxy = Proxy::before(hub.stomp());
+    let edge_text = text.replace(&hub.stomp().to_string(), &proxy.address().to_string());
+    let _hub = hub.start(&scratch.write("hub.yaml", &text), &scratch);
+    let mut edge = edge.start(&scratch.write("edge.yaml", &edge_text), &scratch);
+
+    let reference = Database::start(Kind::Prometheus);
+    let mut sites = Vec::new();
     for version in Version::all() {
-        let (job, exporter) = (format!("prometheus-{version:?}"), Exporter::start());
+        let job = format!("prometheus-{version:?}");
+        let exporter = Exporter::start();
         let sender =
-            Sender::prometheus(version, (&job, exporter.port.address(), every_seconds), port.address());
+            Sender::prometheus(version, (&job, exporter.port.address(), interval_seconds), port.address());
         sites.push(Site { job, exporter, original: sender.address(), _sender: sender });
-        let (job, exporter) = (format!("vmagent-{version:?}"), Exporter::start());
-        let to = [port.address(), beside.address()];
-        let sender = Sender::vmagent(version, (&job, exporter.port.address(), every_seconds), &to);
-        sites.push(Site { job, exporter, original: beside.address(), _sender: sender });
+
+        let job = format!("vmagent-{version:?}");
+        let exporter = Exporter::start();
+        let to = [port.address(), reference.address()];
+        let sender = Sender::vmagent(version, (&job, exporter.port.address(), interval_seconds), &to);
+        sites.push(Site { job, exporter, original: reference.address(), _sender: sender });
     }
 
     scrape(&sites, 2);
-    way.cut();
+    proxy.cut();
     scrape(&sites, scrapes_in_cut);
     assert!(edge.backlog("hub") > 0, "the samples wait at the edge");
+
     // The senders try again until the agent is back.
     assert!(edge.terminate(LIMIT).success());
-    way.restore();
+    proxy.restore();
     edge.restart();
     scrape(&sites, 2);
 
-    let all_times = sites.iter().map(|site| {
+    let mut all_times = Vec::new();
+    for site in &sites {
         // The last scrape may still be on its way into the original.
         let scrapes = site.exporter.scrapes();
-        until(LIMIT, "the scrapes in the original", || {
+        let times = until(LIMIT, "the scrapes in the original", || {
             let times = site.times();
             when(times.len() > scrapes, times.len()).map(|()| times[..scrapes].to_vec())
-        })
-    });
-    for (site, times) in sites.iter().zip(all_times.collect::<Vec<_>>()) {
+        });
+        all_times.push(times);
+    }
+
+    for (site, times) in sites.iter().zip(all_times) {
         for database in &databases {
             let (samples, markers) = site.compare(database, &times);
             println!("{} into {}: {samples} samples, {markers} stale markers", site.job, database.kind());

@@ -32,11 +32,13 @@ struct Fixture {
 }
 
 impl Fixture {
-    /// `rest` contains extra topology keys for the agent.
-    fn start(rest: &[&str]) -> Self {
-        let (scratch, port, agent) =
-            (Scratch::new("remote-write-in"), Port::free(), NodeFixture::new("edge"));
-        let entry = entry(&agent, &port, &scratch, rest);
+    /// `extra_keys` contains extra topology keys for the agent.
+    fn start(extra_keys: &[&str]) -> Self {
+        let scratch = Scratch::new("remote-write-in");
+        let port = Port::free();
+        let agent = NodeFixture::new("edge");
+
+        let entry = entry(&agent, &port, &scratch, extra_keys);
         let queues = "queues: { /queue/small: { max_size: 16MiB } }";
         let text = format!("mesh: test\nself_metrics: off\n{queues}\nagents:\n{entry}");
         Self {
@@ -54,12 +56,10 @@ impl Fixture {
     /// The reasons for the client problems in the status.
     fn trouble(&self) -> String {
         let status = self.edge.status();
-        status["troubled_clients"]
-            .as_array()
-            .into_iter()
-            .flatten()
-            .filter_map(|it| it["reason"].as_str())
-            .collect()
+        let Some(clients) = status["troubled_clients"].as_array() else {
+            return String::new();
+        };
+        clients.iter().filter_map(|client| client["reason"].as_str()).collect()
     }
 
     fn command(&self, words: &[&str]) -> Output {
@@ -78,26 +78,31 @@ fn names_values_and_times_arrive_as_they_were_sent() {
     let link =
         format!("name: db, to: \"prometheus+http://{}\", labels: ['{{app}}.{{name}}']", database.address());
     let mut fixture = Fixture::start(&[&format!("forward: {{ {link} }}")]);
+
     let values = [-0.0, f64::NAN, f64::INFINITY, f64::NEG_INFINITY, 0.1 + 0.2, f64::MAX, 5e-324, STALE];
     let labels = [("k8s.pod name", "a;b\n\u{200b}c"), ("name", "~")];
     let first_ms = now_seconds() * 1000 - 5003;
-    let answer = fixture.write(PATH, &[], &body([series("http.größe 1", &labels, first_ms, &values)]));
-    assert_eq!((answer.status(), answer.written()), (204, ["8", "0", "0"]));
+    let response = fixture.write(PATH, &[], &body([series("http.größe 1", &labels, first_ms, &values)]));
+    assert_eq!((response.status(), response.written()), (204, ["8", "0", "0"]));
+
     fixture.edge.kill();
     database.start_again();
     fixture.edge.restart();
     fixture.edge.ready();
     drained(&fixture.edge, "db");
 
-    let at = |ms| query(database.address(), r#"{name="~"}"#, first_ms + ms);
+    let query_at = |ms| query(database.address(), r#"{name="~"}"#, first_ms + ms);
     let expected = serde_json::json!({ "__name__": "http.größe 1", labels[0].0: labels[0].1, "name": "~" });
     for (ms, value) in (0..).zip(&values[..7]) {
-        let found = at(ms);
-        assert_eq!(found[0]["metric"], expected);
-        assert_eq!(found[0]["value"][1].as_str().unwrap().parse::<f64>().unwrap().to_bits(), value.to_bits());
+        let results = query_at(ms);
+        assert_eq!(results[0]["metric"], expected);
+        assert_eq!(
+            results[0]["value"][1].as_str().unwrap().parse::<f64>().unwrap().to_bits(),
+            value.to_bits()
+        );
     }
     assert!(
-        at(-1).is_empty() && at(7).is_empty(),
+        query_at(-1).is_empty() && query_at(7).is_empty(),
         "the series begins in time, and ends with its stale marker"
     );
 }
@@ -109,18 +114,22 @@ fn zstd_long_labels_and_extra_labels_arrive_and_a_repeated_request_arrives_once(
         "forward: {{ name: db, to: \"prometheus+http://{}\" }}",
         database.address()
     )]);
-    let (now_ms, long) = (now_seconds() * 1000, "x y".repeat(2000));
-    let all = [
+
+    let now_ms = now_seconds() * 1000;
+    let long = "x y".repeat(2000);
+    let all_series = [
         series("a", &[("long", &long), ("site", "own")], now_ms, &[1.0, 2.0]),
         Series::histogram("h", now_ms, 1),
     ];
-    let message = snap::raw::Decoder::new().decompress_vec(&body(all)).unwrap();
+    let message = snap::raw::Decoder::new().decompress_vec(&body(all_series)).unwrap();
+
     for _ in 0..2 {
         let body = zstd::encode_all(&message[..], 1).unwrap();
-        let answer =
+        let response =
             fixture.write("/api/v1/write?extra_label=site%3Deast", &[("Content-Encoding", "zstd")], &body);
-        assert_eq!((answer.status(), answer.written()), (204, ["2", "1", "1"]));
+        assert_eq!((response.status(), response.written()), (204, ["2", "1", "1"]));
     }
+
     assert_eq!(fixture.edge.metrics().sum("packetboat_accepted_metrics_total"), Some(3.0));
     until(LIMIT, "the status to name the setting for histograms", || {
         let problems = fixture.edge.status()["problems"].to_string();
@@ -141,6 +150,7 @@ fn over_version_2_only_the_refused_samples_are_set_aside() {
         "forward: {{ name: db, to: \"prometheus+http://{}\" }}",
         database.address()
     )]);
+
     let symbols = ["", "__name__", "a", "b", "c"].map(str::to_owned);
     let now_ms = now_seconds() * 1000;
     // Each of `runs` is the symbol of a name, and the age of its three samples.
@@ -157,6 +167,7 @@ fn over_version_2_only_the_refused_samples_are_set_aside() {
             when(link["delivered"]["lines"] == expected[0] && link["aside"]["lines"] == expected[1], link)
         });
     };
+
     write(&[(2, 5000)], [3, 0]);
     write(&[(2, 9000), (3, 9000)], [6, 3]);
     write(&[(3, 0), (4, 3 * 3_600_000), (4, 0)], [12, 6]);
@@ -166,17 +177,21 @@ fn over_version_2_only_the_refused_samples_are_set_aside() {
 #[test]
 fn rules_and_routes_see_the_series_of_a_request() {
     let databases = [(); 2].map(|()| Database::start(Kind::Prometheus));
-    let link = |name: &str, at: usize| {
-        format!("name: {name}, to: \"prometheus+http://{}\"", databases[at].address())
+    let link = |name: &str, index: usize| {
+        format!("name: {name}, to: \"prometheus+http://{}\"", databases[index].address())
     };
     let links = format!("forward: [{{ {} }}, {{ {}, match: [web_*] }}]", link("rest", 0), link("web", 1));
     let fixture = Fixture::start(&[&links, "rules: [{ drop: secret }, { rename: old, to: web_new }]"]);
-    let all =
+
+    let all_series =
         ["secret", "old", "other"].map(|name| series(name, &[("a", "b c")], now_seconds() * 1000, &[1.0]));
-    assert_eq!(fixture.write(PATH, &[], &body(all)).status(), 204);
-    ["rest", "web"].iter().for_each(|link| drained(&fixture.edge, link));
+    assert_eq!(fixture.write(PATH, &[], &body(all_series)).status(), 204);
+    for link in ["rest", "web"] {
+        drained(&fixture.edge, link);
+    }
+
     assert_eq!(
-        databases.each_ref().map(|it| Vec::from_iter(it.samples().into_keys())),
+        databases.each_ref().map(|database| database.samples().into_keys().collect::<Vec<_>>()),
         [["other;a=b c"], ["web_new;a=b c"]]
     );
 }
@@ -186,6 +201,7 @@ fn graphite_gets_only_the_numbers() {
     let sink = Sink::alone();
     let fixture =
         Fixture::start(&[&format!("forward: {{ name: g, to: \"graphite://{}\" }}", sink.address())]);
+
     // The first batch has no line for Graphite at all.
     for values in [&[STALE][..], &[f64::NAN, 7.0, f64::INFINITY]] {
         let body = body([series("a.b", &[("c", "d e")], 1_700_000_000_000, values)]);
@@ -195,6 +211,7 @@ fn graphite_gets_only_the_numbers() {
             when(sent >= Some(values.len() as f64), format!("{sent:?}"))
         });
     }
+
     drained(&fixture.edge, "g");
     // The ledger parses only whole-second timestamps.
     assert_eq!(sink.ledger().lines(), 1);
@@ -204,26 +221,30 @@ fn graphite_gets_only_the_numbers() {
 #[test]
 fn data_that_can_never_be_taken_get_4xx_and_are_counted() {
     let fixture = Fixture::start(&[]);
-    let (now_ms, long) = (now_seconds() * 1000, "x".repeat(20_000));
+    let now_ms = now_seconds() * 1000;
+    let long = "x".repeat(20_000);
     let good = || series("good", &[], now_ms, &[1.0]);
-    let answer = fixture.write(PATH, &[], &body([series("long", &[("a", &long)], now_ms, &[1.0]), good()]));
-    assert_eq!((answer.status(), answer.written()), (400, ["1", "0", "0"]));
+
+    let response = fixture.write(PATH, &[], &body([series("long", &[("a", &long)], now_ms, &[1.0]), good()]));
+    assert_eq!((response.status(), response.written()), (400, ["1", "0", "0"]));
     assert!(
-        answer.0.body().starts_with("1 lines rejected, such as: too_long: long;a=xxx"),
+        response.0.body().starts_with("1 lines rejected, such as: too_long: long;a=xxx"),
         "{}",
-        answer.0.body()
+        response.0.body()
     );
-    let dead = fixture.command(&["spool", "dead-letters"]);
-    assert!(String::from_utf8_lossy(&dead.stdout).contains("long;a=xxx"), "{dead:?}");
+
+    let dead_letters = fixture.command(&["spool", "dead-letters"]);
+    assert!(String::from_utf8_lossy(&dead_letters.stdout).contains("long;a=xxx"), "{dead_letters:?}");
 
     let version_2 = |histograms, exemplars| {
         let histogram = Histogram { count: 1, zeros: 1, time_ms: now_ms }.encode_to_vec();
-        let (histograms, exemplars) = (vec![histogram; histograms], vec![Vec::new(); exemplars]);
+        let histograms = vec![histogram; histograms];
+        let exemplars = vec![Vec::new(); exemplars];
         let series = vec![Series2 { labels: vec![1, 2], samples: good().samples, histograms, exemplars }];
         snappy(&Request2 { symbols: ["", "__name__", "good"].map(str::to_owned).into(), series })
     };
-    let answer = fixture.write(PATH, &[VERSION_2], &version_2(2, 3));
-    assert_eq!((answer.status(), answer.written()), (204, ["1", "2", "3"]));
+    let response = fixture.write(PATH, &[VERSION_2], &version_2(2, 3));
+    assert_eq!((response.status(), response.written()), (204, ["1", "2", "3"]));
 
     let status = |path, headers: &[_], body: &[u8]| fixture.write(path, headers, body).status();
     assert_eq!(status(PATH, &[], &version_2(0, 0)), 400);
@@ -240,13 +261,14 @@ fn data_that_can_never_be_taken_get_4xx_and_are_counted() {
 #[test]
 fn the_status_names_a_sender_that_drops_its_samples() {
     let fixture = Fixture::start(&[]);
-    let trouble = |path, headers: &[_]| {
+    let error_for = |path, headers: &[_]| {
         fixture.write(path, headers, &body([series("a", &[], 1_700_000_000_000, &[1.0])]));
         fixture.trouble()
     };
-    assert!(trouble("/api/v1/push", &[]).contains("the path must be /api/v1/write"));
-    assert!(trouble(PATH, &[("Content-Type", "text/plain")]).contains("Content-Type"));
-    assert!(trouble(PATH, &[("Content-Encoding", "gzip")]).contains("must be snappy"));
+
+    assert!(error_for("/api/v1/push", &[]).contains("the path must be /api/v1/write"));
+    assert!(error_for(PATH, &[("Content-Type", "text/plain")]).contains("Content-Type"));
+    assert!(error_for(PATH, &[("Content-Encoding", "gzip")]).contains("must be snappy"));
 }
 
 #[test]
@@ -259,16 +281,18 @@ fn a_full_queue_and_a_drain_get_503() {
             let label: String = (0..120).map(|_| format!("{:032x}", random.u128(..))).collect();
             series("a", &[("b", &label)], 1_700_000_000_000, &[1.0])
         };
-        let answer = fixture.write(path, &[], &body((0..200).map(bulky)));
-        (answer.status(), answer.header("Retry-After").to_owned())
+        let response = fixture.write(path, &[], &body((0..200).map(bulky)));
+        (response.status(), response.header("Retry-After").to_owned())
     };
-    let later = (503, "10".to_owned());
-    let refusal = (0..1000).map(|_| write("/api/v1/write/queue/small")).find(|(status, _)| *status != 204);
-    assert_eq!(refusal.as_ref(), Some(&later));
+
+    let retry_later = (503, "10".to_owned());
+    let rejection = (0..1000).map(|_| write("/api/v1/write/queue/small")).find(|(status, _)| *status != 204);
+    assert_eq!(rejection.as_ref(), Some(&retry_later));
     assert_eq!(write(PATH).0, 204, "the other queue has room");
+
     // The agent has no link, so the drain never finishes.
     let drain = fixture.command(&["drain", "--timeout", "1ms"]);
-    until(LIMIT, "a refusal", || when(write(PATH) == later, format!("{drain:?}")));
+    until(LIMIT, "a refusal", || when(write(PATH) == retry_later, format!("{drain:?}")));
 }
 
 #[test]
@@ -285,9 +309,10 @@ fn a_sender_at_its_limit_of_series_learns_which_samples_are_refused() {
     let fixture = Fixture::start(&["limits: { series_per_client: 2 }"]);
     let write = |users: &[&str], time_ms| {
         let request = body(users.iter().map(|user| series("hits", &[("user", user)], time_ms, &[1.0])));
-        let answer = fixture.write(PATH, &[], &request);
-        (answer.status(), answer.written()[0].to_owned())
+        let response = fixture.write(PATH, &[], &request);
+        (response.status(), response.written()[0].to_owned())
     };
+
     assert_eq!(write(&["a", "b"], 1_700_000_000_000), (204, "2".to_owned()));
     assert_eq!(write(&["b", "c", "a", "d"], 1_700_000_001_000), (400, "2".to_owned()));
     assert_eq!(fixture.edge.status()["series"]["clients"][0]["growing"], "hits;user=");
@@ -299,11 +324,13 @@ fn users_and_their_prefixes_guard_the_listener() {
     let mut hash = hash.arg("passcode").stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
     hash.stdin.take().unwrap().write_all(b"correct horse").unwrap();
     let hash = String::from_utf8(hash.wait_with_output().unwrap().stdout).unwrap();
+
     let web = format!("passcode_hash: \"{}\", send: /queue/graphite, prefixes: web_", hash.trim());
     let fixture = Fixture::start(&[&format!("users: {{ web: {{ {web} }} }}")]);
     let status = |name, headers: &[_]| {
         fixture.write(PATH, headers, &body([series(name, &[], 1_700_000_000_000, &[1.0])])).status()
     };
+
     // `web:correct horse`
     let login = [("Authorization", "Basic d2ViOmNvcnJlY3QgaG9yc2U=")];
     assert_eq!([status("web_a", &login), status("other", &login), status("web_a", &[])], [204, 400, 401]);
@@ -312,18 +339,23 @@ fn users_and_their_prefixes_guard_the_listener() {
 
 #[test]
 fn the_listener_over_tls_asks_for_a_client_certificate() {
-    let (scratch, port, agent) = (Scratch::new("remote-write-in"), Port::free(), NodeFixture::new("edge"));
+    let scratch = Scratch::new("remote-write-in");
+    let port = Port::free();
+    let agent = NodeFixture::new("edge");
+
     let authority = Authority::new(scratch.path(), "ca");
-    let (own, client) =
-        (authority.sign("edge", &["DNS:localhost"], 1), authority.sign("client", &["DNS:client"], 1));
-    let [cert, key, ca] = [own.cert, own.key, authority.pem()].map(|path| path.display().to_string());
+    let server = authority.sign("edge", &["DNS:localhost"], 1);
+    let client = authority.sign("client", &["DNS:client"], 1);
+    let [cert, key, ca] = [server.cert, server.key, authority.pem()].map(|path| path.display().to_string());
     let tls = format!("tls: {{ cert: {cert}, key: {key}, client_ca: {ca} }}");
     let entry = entry(&agent, &port, &scratch, &[&tls]).replace("remote_write:", "remote_write+tls:");
     let _edge =
         agent.start(&scratch.write("topology.yaml", &format!("mesh: test\nagents:\n{entry}")), &scratch);
+
     let file = scratch.path().join("body");
     std::fs::write(&file, body([series("a", &[], 1_700_000_000_000, &[1.0])])).unwrap();
-    let status = |more: &[&OsStr]| {
+
+    let status = |extra_args: &[&OsStr]| {
         let mut curl = Command::new("curl");
         curl.args(["--silent", "--ipv4", "--max-time", "60", "--write-out", "%{http_code}", "--cacert", &ca]);
         curl.args([
@@ -332,9 +364,10 @@ fn the_listener_over_tls_asks_for_a_client_certificate() {
             "--data-binary",
             &format!("@{}", file.display()),
         ]);
-        let output = curl.args(more).arg(format!("https://localhost:{}{PATH}", port.number())).output();
+        let output = curl.args(extra_args).arg(format!("https://localhost:{}{PATH}", port.number())).output();
         String::from_utf8(output.unwrap().stdout).unwrap()
     };
+
     assert_eq!(
         status(&["--cert".as_ref(), client.cert.as_ref(), "--key".as_ref(), client.key.as_ref()]),
         "204"

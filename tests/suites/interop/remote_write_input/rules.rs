@@ -25,10 +25,11 @@ fn awkward(time_ms: i64) -> impl Iterator<Item = Series> {
     const WORDS: [&str; 14] =
         ["dc", "dc", "name", "exported_", "a", "Z", ".", "/", ";", "=", " ", "%3B", "~|", "é"];
     let mut rng = fastrand::Rng::with_seed(63);
-    let mut text = move || String::from_iter((0..rng.usize(1..3)).map(|_| rng.choice(WORDS).unwrap()));
+    let mut text = move || (0..rng.usize(1..3)).map(|_| rng.choice(WORDS).unwrap()).collect::<String>();
+
     (0..300).map(move |number| {
-        let labels = BTreeMap::from_iter((0..number % 4).map(|_| (text(), text())));
-        let labels = Vec::from_iter(labels.iter().map(|(name, value)| (&**name, &**value)));
+        let labels: BTreeMap<_, _> = (0..number % 4).map(|_| (text(), text())).collect();
+        let labels: Vec<_> = labels.iter().map(|(name, value)| (&**name, &**value)).collect();
         series(&format!("m{number}{}", text()), &labels, time_ms, &[1.0])
     })
 }
@@ -36,17 +37,19 @@ fn awkward(time_ms: i64) -> impl Iterator<Item = Series> {
 #[test]
 #[cfg_attr(without = "testing", ignore)]
 fn tag_gives_the_same_series_as_vmagent() {
-    let (expected, times_ms) =
-        (Database::start(Kind::Prometheus3), [2, 1].map(|ago| (now_seconds() - ago) * 1000));
-    let all = || times_ms.into_iter().flat_map(awkward);
+    let expected = Database::start(Kind::Prometheus3);
+    let times_ms = [2, 1].map(|ago| (now_seconds() - ago) * 1000);
+    let all_series = || times_ms.into_iter().flat_map(awkward);
+
     let vmagent = Sender::vmagent_relay("-remoteWrite.label=dc=eu", expected.address());
-    assert_eq!(post(vmagent.address(), "/api/v1/write", &[], &body(all())).status(), 204);
+    assert_eq!(post(vmagent.address(), "/api/v1/write", &[], &body(all_series())).status(), 204);
     has(&expected, "m", 600);
+
     for (middle, pattern) in MIDDLES.into_iter().zip(["'**'", "m**"]) {
-        let (found, chain) = start(middle, &format!("{{ tag: {pattern}, with: {{ dc: eu }} }}"));
-        chain.write(0, &[], all());
-        has(&found, "m", 600);
-        assert_eq!(found.samples(), expected.samples());
+        let (database, chain) = start(middle, &format!("{{ tag: {pattern}, with: {{ dc: eu }} }}"));
+        chain.write(0, &[], all_series());
+        has(&database, "m", 600);
+        assert_eq!(database.samples(), expected.samples());
     }
 }
 
@@ -56,15 +59,16 @@ fn rename_and_drop_see_the_original_labels() {
     let rules = "{ drop: 'regex+tags ;name=sshd' }, { rename: 'regex+tags ;command=[^;]*', to: '' }, { rename: '**', to: '$0;dc=eu' }";
     for middle in MIDDLES {
         let (database, chain) = start(middle, rules);
-        let sent = [
+        let inputs = [
             ("unit", ("name", "sshd")),
             ("http.server.duration", ("http.method", "GET")),
             ("up", ("command", "a b;c")),
         ];
-        chain.write(0, &[], sent.map(|(name, label)| series(name, &[label], now_seconds() * 1000, &[1.0])));
+        chain.write(0, &[], inputs.map(|(name, label)| series(name, &[label], now_seconds() * 1000, &[1.0])));
+
         has(&database, "up", 1);
         assert_eq!(
-            Vec::from_iter(database.samples().into_keys()),
+            database.samples().into_keys().collect::<Vec<_>>(),
             ["http.server.duration;dc=eu;http.method=GET", "up;dc=eu"]
         );
     }

@@ -76,7 +76,8 @@ impl Client {
     /// upstream in the log.
     pub(crate) fn consume(
         self,
-        (name, upstream): (&str, SocketAddr),
+        name: &str,
+        upstream: SocketAddr,
         queue: &str,
         graphite: SocketAddr,
         scratch: &Scratch,
@@ -94,7 +95,7 @@ impl Client {
         self,
         edge: &Edge,
         [version, ack]: [&str; 2],
-        what: AckMode,
+        mode: AckMode,
         count: usize,
         input: &str,
     ) -> Vec<(bool, String)> {
@@ -102,16 +103,19 @@ impl Client {
         let mut subscriber = self.command("subscriber");
         goes_by(&mut subscriber, edge.tls());
         subscriber.args(place(edge.stomp())).args([version, ack]);
-        match what {
+        match mode {
             AckMode::Take => subscriber.args(["take", &count.to_string()]),
             AckMode::Leave => subscriber.args(["leave", &count.to_string()]),
             AckMode::Refuse => subscriber.args(["refuse", &count.to_string()]),
             AckMode::Beats(seconds) => subscriber.args(["beats", &count.to_string(), &seconds.to_string()]),
         };
+
         let output = subscriber.stdin(input).output().unwrap();
-        assert!(output.status.success(), "{self:?} {version} {ack} {what:?}: {output:?}");
-        let got = String::from_utf8(output.stdout).unwrap();
-        got.lines()
+        assert!(output.status.success(), "{self:?} {version} {ack} {mode:?}: {output:?}");
+
+        let stdout = String::from_utf8(output.stdout).unwrap();
+        stdout
+            .lines()
             .map(|line| match line.split_once(' ') {
                 Some(("new", line)) => (false, line.to_owned()),
                 Some(("again", line)) => (true, line.to_owned()),
@@ -133,6 +137,7 @@ impl Client {
                 return command;
             }
         };
+
         let mut command = Process::command(interpreter);
         command.arg(self::script(&script));
         if self == Self::Node {
@@ -144,10 +149,10 @@ impl Client {
 
 /// Sets the environment of a client over TLS. `tests/fixtures/clients/stomp/place.rb` explains the variables.
 fn goes_by(client: &mut Command, tls: Option<&Tls>) {
-    let Some(Tls { ca, own }) = tls else { return };
+    let Some(Tls { ca, own: identity }) = tls else { return };
     client.env("STOMP_CA", ca);
-    if let Some(own) = own {
-        client.env("STOMP_CERT", &own.cert).env("STOMP_KEY", &own.key);
+    if let Some(identity) = identity {
+        client.env("STOMP_CERT", &identity.cert).env("STOMP_KEY", &identity.key);
     }
 }
 

@@ -22,25 +22,26 @@ const VERSIONS: [&str; 3] = ["1.0", "1.1", "1.2"];
 type Heard = (String, BTreeMap<String, String>, Option<String>);
 
 /// Runs a scenario of `session.py` to its end. `arguments` are the scenario and the version.
-fn session(edge: &Edge, arguments: [&str; 2], more: &[&str], input: &str) -> Vec<Heard> {
+fn session(edge: &Edge, arguments: [&str; 2], extra_args: &[&str], input: &str) -> Vec<Heard> {
     let input = File::open(edge.scratch().write("input", input)).unwrap();
     let mut python = Process::command(python());
-    python.arg(script("session.py")).args(arguments).args(place(edge.stomp())).args(more);
+    python.arg(script("session.py")).args(arguments).args(place(edge.stomp())).args(extra_args);
     let output = python.stdin(input).output().unwrap();
     assert!(output.status.success(), "{output:?}");
     serde_json::from_slice(&output.stdout).unwrap()
 }
 
 /// The value of header `name` in each frame of this kind.
-fn headers<'a>(heard: &'a [Heard], event: &str, name: &str) -> Vec<&'a str> {
-    let of_kind = heard.iter().filter(|(kind, ..)| kind == event);
-    of_kind.map(|(_, headers, _)| headers.get(name).map_or("", String::as_str)).collect()
+fn headers<'a>(events: &'a [Heard], event: &str, name: &str) -> Vec<&'a str> {
+    let frames = events.iter().filter(|(kind, ..)| kind == event);
+    frames.map(|(_, headers, _)| headers.get(name).map_or("", String::as_str)).collect()
 }
 
 /// Waits until `count` of the points have arrived, each once. Returns the missing ones.
 fn missing(sink: &Sink, points: &Points, count: usize) -> Vec<usize> {
     let ledger = sink.ledger();
     until(LIMIT, "the lines at the Graphite", || when(ledger.distinct() >= count, ledger.distinct()));
+
     let comparison = ledger.compare(points, points.all());
     let expected = Comparison { missing: comparison.missing.clone(), ..Comparison::default() };
     assert_eq!((&comparison, ledger.bad()), (&expected, Vec::new()));
@@ -52,15 +53,18 @@ fn every_frame_has_its_receipt_in_every_version() {
     let sink = Sink::alone();
     let edge = Edge::before_graphite(sink.address());
     let points = Points::new("interop.receipts", 20, 3 * 400);
-    for (turn, version) in VERSIONS.into_iter().enumerate() {
-        let lines = points.lines(turn * 400..(turn + 1) * 400);
-        let heard = session(&edge, ["receipts", version], &[], &lines);
-        assert_eq!(headers(&heard, "connected", "version"), [version]);
-        let receipts = headers(&heard, "receipt", "receipt-id");
-        let sent: Vec<String> = (0..399).map(|number| format!("line-{number}")).collect();
+
+    for (index, version) in VERSIONS.into_iter().enumerate() {
+        let lines = points.lines(index * 400..(index + 1) * 400);
+        let events = session(&edge, ["receipts", version], &[], &lines);
+        assert_eq!(headers(&events, "connected", "version"), [version]);
+
+        let receipts = headers(&events, "receipt", "receipt-id");
+        let expected_ids: Vec<String> = (0..399).map(|number| format!("line-{number}")).collect();
         // Receipts come in the order of the frames. DISCONNECT was the last frame.
-        assert!(receipts.iter().eq(sent.iter().chain(&["bye".to_owned()])), "{receipts:?}");
+        assert!(receipts.iter().eq(expected_ids.iter().chain(&["bye".to_owned()])), "{receipts:?}");
     }
+
     assert_eq!(missing(&sink, &points, points.count()), [0; 0]);
 }
 
@@ -69,20 +73,30 @@ fn a_transaction_is_taken_completely_or_not_at_all() {
     let sink = Sink::alone();
     let edge = Edge::before_graphite(sink.address());
     let points = Points::new("interop.transactions", 10, 3 * 40);
+
     let mut aborted = Vec::new();
-    for (turn, version) in VERSIONS.into_iter().enumerate() {
-        let numbers = turn * 40..(turn + 1) * 40;
-        let heard = session(&edge, ["transactions", version], &[], &points.lines(numbers.clone()));
+    for (index, version) in VERSIONS.into_iter().enumerate() {
+        let numbers = index * 40..(index + 1) * 40;
+        let events = session(&edge, ["transactions", version], &[], &points.lines(numbers.clone()));
         aborted.extend(numbers.skip(20));
 
-        let receipts = headers(&heard, "receipt", "receipt-id");
-        let promises = headers(&heard, "receipt", "packetboat-receipt");
-        let whole: Vec<&str> =
-            receipts.iter().zip(&promises).filter(|(_, p)| p.is_empty()).map(|(r, _)| *r).collect();
-        assert_eq!(whole, ["begin-kept", "begin-dropped", "abort", "commit"], "{version}: {heard:?}");
+        let receipts = headers(&events, "receipt", "receipt-id");
+        let guarantees = headers(&events, "receipt", "packetboat-receipt");
+        let unbuffered_ids: Vec<&str> = receipts
+            .iter()
+            .zip(&guarantees)
+            .filter(|(_, guarantee)| guarantee.is_empty())
+            .map(|(id, _)| *id)
+            .collect();
+        assert_eq!(
+            unbuffered_ids,
+            ["begin-kept", "begin-dropped", "abort", "commit"],
+            "{version}: {events:?}"
+        );
         // Each SEND in a transaction is only buffered.
-        assert_eq!(promises.iter().filter(|promise| **promise == "buffered").count(), 40, "{version}");
+        assert_eq!(guarantees.iter().filter(|guarantee| **guarantee == "buffered").count(), 40, "{version}");
     }
+
     edge.drained();
     assert_eq!(missing(&sink, &points, 3 * 20), aborted);
     let accepted = edge.agent.metrics().get("packetboat_accepted_metrics_total{input=\"stomp\"}");
@@ -96,12 +110,14 @@ fn heart_beats_keep_an_idle_session_open() {
     let sink = Sink::alone();
     let edge = Edge::before_graphite(sink.address());
     let points = Points::new("interop.beats", 2, 2 * 10);
-    for (turn, version) in ["1.1", "1.2"].into_iter().enumerate() {
-        let lines = points.lines(turn * 10..(turn + 1) * 10);
-        let heard = session(&edge, ["beats", version], &[seconds], &lines);
-        assert!(heard.iter().all(|(event, ..)| event != "heart-beat timeout"), "{heard:?}");
-        assert_eq!(headers(&heard, "receipt", "receipt-id"), ["awake"]);
+
+    for (index, version) in ["1.1", "1.2"].into_iter().enumerate() {
+        let lines = points.lines(index * 10..(index + 1) * 10);
+        let events = session(&edge, ["beats", version], &[seconds], &lines);
+        assert!(events.iter().all(|(event, ..)| event != "heart-beat timeout"), "{events:?}");
+        assert_eq!(headers(&events, "receipt", "receipt-id"), ["awake"]);
     }
+
     assert_eq!(missing(&sink, &points, points.count()), [0; 0]);
 }
 
@@ -109,16 +125,18 @@ fn heart_beats_keep_an_idle_session_open() {
 fn an_error_for_a_refused_frame_names_the_remedy() {
     let sink = Sink::alone();
     let edge = Edge::before_graphite(sink.address());
-    let check = |scenario, more: &[&str], input: &str, expected: &[&str]| {
+
+    let check = |scenario, extra_args: &[&str], input: &str, expected: &[&str]| {
         for version in VERSIONS {
-            let heard = session(&edge, [scenario, version], more, input);
-            let (_, headers, body) = heard.iter().find(|(event, ..)| event == "error").unwrap();
+            let events = session(&edge, [scenario, version], extra_args, input);
+            let (_, headers, body) = events.iter().find(|(event, ..)| event == "error").unwrap();
             let message = &headers["message"];
             assert!(expected.iter().all(|part| message.contains(part)), "{version}: {message}");
             assert_eq!(body.as_deref().map(str::trim_end), Some(message.as_str()), "{version}");
             assert_eq!(headers["receipt-id"], "asked", "{version}");
         }
     };
+
     let good = "load 1 1700000000";
     check("subscribe", &[], "", &["/queue/graphite does not accept subscribers", "set `serve: true`"]);
     check(
@@ -128,6 +146,7 @@ fn an_error_for_a_refused_frame_names_the_remedy() {
         &["unknown destination", "/queue/grahpite", "use /queue/graphite"],
     );
     check("send", &["/topic/graphite"], good, &["/topic/graphite", "is a topic", "use /queue/graphite"]);
+
     edge.drained();
     assert_eq!(sink.ledger().lines(), 0);
 }
@@ -138,14 +157,16 @@ fn bad_lines_and_empty_bodies_do_not_end_a_session() {
     let sink = Sink::alone();
     let edge = Edge::before_graphite(sink.address());
     let points = Points::new("interop.refused", 10, VERSIONS.len());
-    for (turn, version) in VERSIONS.into_iter().enumerate() {
-        let lines = format!("load=1\n\n{}load one 1\nload two 1\n", points.lines(turn..turn + 1));
-        let heard = session(&edge, ["receipts", version], &[], &lines);
-        let refused = headers(&heard, "receipt", "packetboat-refused-lines");
-        assert_eq!(refused, ["1", "", "", "2", ""], "{version}: {heard:?}");
+
+    for (index, version) in VERSIONS.into_iter().enumerate() {
+        let lines = format!("load=1\n\n{}load one 1\nload two 1\n", points.lines(index..index + 1));
+        let events = session(&edge, ["receipts", version], &[], &lines);
+        let rejected_lines = headers(&events, "receipt", "packetboat-refused-lines");
+        assert_eq!(rejected_lines, ["1", "", "", "2", ""], "{version}: {events:?}");
     }
+
     assert_eq!(missing(&sink, &points, points.count()), [0; 0]);
-    let rejects = command(&["spool", "dead-letters", "--dir", &edge.spool().display().to_string()]);
-    let rejects = String::from_utf8(rejects.stdout).unwrap();
-    assert_eq!(rejects.matches("load=1").count(), VERSIONS.len(), "{rejects}");
+    let dead_letters = command(&["spool", "dead-letters", "--dir", &edge.spool().display().to_string()]);
+    let dead_letters = String::from_utf8(dead_letters.stdout).unwrap();
+    assert_eq!(dead_letters.matches("load=1").count(), VERSIONS.len(), "{dead_letters}");
 }

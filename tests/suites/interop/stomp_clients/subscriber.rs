@@ -86,7 +86,7 @@ fn nodes_client_subscribes_in_every_version() {
 fn classic_consumer(client: Client) {
     let edge = Edge::keeping();
     let sink = Sink::alone();
-    let mut consumer = client.consume(("edge", edge.stomp()), QUEUE, sink.address(), edge.scratch());
+    let mut consumer = client.consume("edge", edge.stomp(), QUEUE, sink.address(), edge.scratch());
     let points = Points::new(&format!("classic.{}", client.name()), 10, LINES);
     client.produce(&edge, &points.lines(points.all()));
 
@@ -97,6 +97,7 @@ fn classic_consumer(client: Client) {
         }
         when(ledger.distinct() == LINES, ledger.distinct())
     });
+
     let comparison = ledger.compare(&points, points.all());
     assert_eq!((comparison.missing, comparison.altered), (Vec::new(), Vec::new()));
     assert_eq!((comparison.duplicates, comparison.strangers), (0, 0));
@@ -114,26 +115,28 @@ pub(crate) fn acknowledges(edge: &Edge, client: Client, versions: &[&str]) {
             edge.subscribers_had(delivered, LINES as i64);
 
             let mode = [version, ack];
-            let left = client.subscribe(edge, mode, AckMode::Leave, LEFT, "");
-            assert!(left.iter().all(|(again, _)| !again), "{left:?}");
+            let unacked_lines = client.subscribe(edge, mode, AckMode::Leave, LEFT, "");
+            assert!(unacked_lines.iter().all(|(redelivered, _)| !redelivered), "{unacked_lines:?}");
             edge.subscribers_had(delivered, LINES as i64);
 
-            let mut taken = client.subscribe(edge, mode, AckMode::Take, LINES, "");
-            let is_again = |line: &str| taken.contains(&(true, line.to_owned()));
+            let mut acked_lines = client.subscribe(edge, mode, AckMode::Take, LINES, "");
+            let is_redelivered = |line: &str| acked_lines.contains(&(true, line.to_owned()));
             assert!(
-                left.iter().all(|(_, line)| is_again(line)),
-                "{client:?} {mode:?}: {left:?}, then {taken:?}"
+                unacked_lines.iter().all(|(_, line)| is_redelivered(line)),
+                "{client:?} {mode:?}: {unacked_lines:?}, then {acked_lines:?}"
             );
-            taken.sort_by(|(_, one), (_, other)| one.cmp(other));
-            assert_eq!(texts(&taken), sorted(&points), "{client:?} {mode:?}");
+
+            acked_lines.sort_by(|(_, one), (_, other)| one.cmp(other));
+            assert_eq!(texts(&acked_lines), sorted(&points), "{client:?} {mode:?}");
             delivered += LINES as i64;
             edge.subscribers_had(delivered, 0);
         }
+
         let points = Points::new(&format!("auto.{}.v{version}", client.name()), 10, LINES);
         client.produce(edge, &points.lines(points.all()));
-        let mut got = client.subscribe(edge, [version, "auto"], AckMode::Take, LINES, "");
-        got.sort();
-        assert_eq!(texts(&got), sorted(&points), "{client:?} {version}");
+        let mut deliveries = client.subscribe(edge, [version, "auto"], AckMode::Take, LINES, "");
+        deliveries.sort();
+        assert_eq!(texts(&deliveries), sorted(&points), "{client:?} {version}");
         delivered += LINES as i64;
         edge.subscribers_had(delivered, 0);
     }
@@ -141,34 +144,37 @@ pub(crate) fn acknowledges(edge: &Edge, client: Client, versions: &[&str]) {
 
 /// A message that the client rejects is redelivered, with the redelivered flag set.
 pub(crate) fn refuses(edge: &Edge, client: Client, versions: &[&str]) {
-    for (turn, &version) in versions.iter().enumerate() {
+    for (index, &version) in versions.iter().enumerate() {
         let points = Points::new(&format!("refused.{}.v{version}", client.name()), 10, LINES);
         client.produce(edge, &points.lines(points.all()));
-        let got = client.subscribe(edge, [version, "client-individual"], AckMode::Refuse, LINES, "");
-        let (mut again, mut new): (Vec<_>, Vec<_>) = got.into_iter().partition(|(again, _)| *again);
+        let deliveries = client.subscribe(edge, [version, "client-individual"], AckMode::Refuse, LINES, "");
+
+        let (mut redelivered, mut new): (Vec<_>, Vec<_>) =
+            deliveries.into_iter().partition(|(redelivered, _)| *redelivered);
         new.sort();
-        again.sort();
+        redelivered.sort();
         assert_eq!(texts(&new), sorted(&points), "{client:?} {version}");
-        assert_eq!(texts(&again), sorted(&points), "{client:?} {version}");
-        edge.subscribers_had(((turn + 1) * LINES) as i64, 0);
+        assert_eq!(texts(&redelivered), sorted(&points), "{client:?} {version}");
+        edge.subscribers_had(((index + 1) * LINES) as i64, 0);
     }
 }
 
 /// The full form outlasts the agent's 25 s timeout for client heartbeats.
 pub(crate) fn lives_by_its_heart_beats(edge: &Edge, client: Client, versions: &[&str]) {
-    for (turn, &version) in versions.iter().enumerate() {
+    for (index, &version) in versions.iter().enumerate() {
         let points = Points::new(&format!("beats.{}.v{version}", client.name()), 5, 10);
         let input = points.lines(points.all());
         let beats = AckMode::Beats(short_or_full(3, 40));
-        let mut got = client.subscribe(edge, [version, "client-individual"], beats, 10, &input);
-        got.sort();
-        assert_eq!(texts(&got), sorted(&points), "{client:?} {version}");
-        edge.subscribers_had(((turn + 1) * 10) as i64, 0);
+        let mut deliveries = client.subscribe(edge, [version, "client-individual"], beats, 10, &input);
+
+        deliveries.sort();
+        assert_eq!(texts(&deliveries), sorted(&points), "{client:?} {version}");
+        edge.subscribers_had(((index + 1) * 10) as i64, 0);
     }
 }
 
-fn texts(got: &[(bool, String)]) -> Vec<&str> {
-    got.iter().map(|(_, line)| line.as_str()).collect()
+fn texts(deliveries: &[(bool, String)]) -> Vec<&str> {
+    deliveries.iter().map(|(_, line)| line.as_str()).collect()
 }
 
 fn sorted(points: &Points) -> Vec<String> {

@@ -53,9 +53,11 @@ fn believes_no_other(client: Client, mutual: bool) {
     let edge = Edge::keeping_over_tls(mutual);
     let own = edge.tls().and_then(|tls| tls.own.clone());
     let other = Tls { ca: Authority::new(edge.scratch().path(), "other").pem(), own };
+
     let points = Points::new(&format!("other.{}", client.name()), 2, 4);
     let output = client.try_to_produce(&edge, Some(&other), &points.lines(points.all()));
     assert!(!output.status.success(), "{client:?}: {output:?}");
+
     until(LIMIT, "the agent to say why", || {
         let log = edge.agent.log();
         when(
